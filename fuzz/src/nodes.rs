@@ -112,7 +112,7 @@ pub(crate) fn forwarded_seeds() -> Vec<Seed> {
 
 /// Decodes the input as a call of the pub/sub relay, and as its answer.
 pub fn relay(data: &[u8]) {
-    firn_server::resp::relay::fuzz::check(data);
+    firn_resp::relay::fuzz::check(data);
 }
 
 /// Decodes the input as the text of a watch token, and as the body of one with a valid checksum.

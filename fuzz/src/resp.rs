@@ -1,7 +1,7 @@
 //! Fuzz target for the RESP parser and the argument decoders.
 
-use firn_server::resp::parse;
-use firn_server::resp::parse::{ParseStatus, Parser};
+use firn_resp::parse;
+use firn_resp::parse::{ParseStatus, Parser};
 use firn_service::redis::glob;
 use firn_service::redis::number::{Float, Parsed};
 

@@ -94,7 +94,7 @@ pub fn all() -> Vec<(&'static str, Vec<Seed>)> {
         ("rank_index", vec![("two_levels", crate::ranks::seed())]),
         ("collections", crate::collections::seeds()),
         ("forwarded", crate::nodes::forwarded_seeds()),
-        ("relay", firn_server::resp::relay::fuzz::samples()),
+        ("relay", firn_resp::relay::fuzz::samples()),
         ("shard_calls", crate::nodes::shard_call_seeds()),
         ("watch_token", crate::nodes::watch_token_seeds()),
         ("backup_times", vec![("two", backup_times())]),

@@ -27,7 +27,7 @@ pub(super) fn run(scan: &Scan, options: &Options, args: &ImportArgs) -> Result<(
         prefix_bytes: args.prefix.len() as u64,
         value_bytes: defaults.value_bytes,
         databases: DATABASES as u64,
-        has_command: &firn_server::resp::table::has_command,
+        has_command: &firn_resp::table::has_command,
     };
     let store = reach_target(args)?;
     if let Some(store) = &store {

@@ -67,10 +67,21 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "firn-resp",
+        &[
+            "firn-api",
+            "firn-service",
+            "firn-replica",
+            "firn-engine",
+            "firn-io",
+        ],
+    ),
+    (
         "firn-server",
         &[
             "firn-api",
             "firn-backup",
+            "firn-resp",
             "firn-service",
             "firn-peer",
             "firn-replica",
@@ -96,6 +107,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "firn-sim",
         &[
             "firn-api",
+            "firn-resp",
             "firn-service",
             "firn-replica",
             "firn-engine",
@@ -110,6 +122,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "firn-client",
             "firn-import",
             "firn-rdb",
+            "firn-resp",
             "firn-service",
             "firn-server",
             "firn-peer",
@@ -124,6 +137,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "firn-api",
             "firn-client",
             "firn-server",
+            "firn-resp",
             "firn-service",
             "firn-peer",
             "firn-replica",
@@ -193,6 +207,7 @@ const CYCLE_LIMITED_CRATES: &[&str] = &[
     "crates/redis",
     "crates/shard",
     "crates/service",
+    "crates/resp",
     "crates/server",
 ];
 /// Maximum number of files in an import cycle.
@@ -214,6 +229,7 @@ const DOCUMENTED: &[&str] = &[
     "crates/redis",
     "crates/shard",
     "crates/service",
+    "crates/resp",
     "crates/server",
     "crates/client",
     "crates/connect",

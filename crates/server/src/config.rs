@@ -28,7 +28,6 @@ mod load;
 mod machine;
 mod password;
 pub mod redis_options;
-mod resp_mode;
 mod settings;
 mod typed;
 mod validate;
@@ -37,8 +36,8 @@ pub use crate::config::error::ConfigError;
 pub use crate::config::load::load;
 pub use crate::config::machine::{Machine, MemoryLimit};
 pub use crate::config::password::{PASSWORD_VARIABLE, Password};
-pub use crate::config::resp_mode::RespMode;
 pub use crate::config::settings::{SETTINGS, Setting};
+pub use firn_resp::settings::RespMode;
 pub use typed::{AUTO, ClusterId, expand_home, unquote_variable};
 
 /// Format of log lines.

@@ -9,7 +9,7 @@
 //! | [`http`] | the HTTP front end: routes, headers, bodies |
 //! | [`dialect`] | the HTTP APIs of older stores |
 //! | [`grpc`] | the gRPC front end, on the HTTP port: methods, messages, statuses |
-//! | [`resp`] | the RESP (Redis protocol) front end |
+//! | [`resp`] | the listener and the threads for `firn_resp`, the Redis protocol |
 //! | [`task_health`] | the health of background tasks |
 //! | [`telemetry`] | metrics and their history, logging, liveness and readiness |
 //! | [`net`] | client sockets: binding, TLS, the connection limit, timeouts |

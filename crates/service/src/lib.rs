@@ -13,21 +13,24 @@
 //! | `command` | the components that take a Redis command to where it runs |
 //! | [`service`] | [`Core`], which holds the components, and [`Service`], the core bound to one caller |
 //! | [`request`] | the requests: get, write, batch, scan, watch, commands, namespaces, users, administration |
+//! | [`input_buffer`], [`reserved_bytes`] | count a connection's input and output against the memory budget |
 //! | [`redis`], [`shard`] | re-exports |
 //!
-//! Only `service` and `request` know `Core` and `Service`.
+//! No component knows `Core` or `Service`.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `temp_checkpoints`, `compactions`,
 //! `namespaces`, `range_scan`, `command::forward`, `command::publish`, `command::counts`, `command::coordinator`,
-//! `command::router`, `command::blocking`, `service`, `request`, `redis`, `shard`.
+//! `command::router`, `command::blocking`, `service`, `request`, `input_buffer`, `reserved_bytes`, `redis`, `shard`.
 #![deny(missing_docs)]
 
 mod command;
 mod compactions;
+pub mod input_buffer;
 mod namespaces;
 mod range_scan;
 pub mod redis;
 pub mod request;
+pub mod reserved_bytes;
 pub mod service;
 pub mod shard;
 mod temp_checkpoints;

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 
 use crate::http::problem;
 use crate::http::request::Request;
-use crate::net::reserved_bytes::ReservedBytes;
+use firn_service::reserved_bytes::ReservedBytes;
 
 /// An incoming request body, and the time that the server has waited for it.
 #[derive(Debug)]

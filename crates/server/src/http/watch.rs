@@ -36,7 +36,7 @@ use tokio::sync::mpsc;
 use crate::http::body::ReplyBody;
 use crate::http::query::Params;
 use crate::http::{Reply, RequestHandler, kv, problem};
-use crate::net::reserved_bytes::ReservedBytes;
+use firn_service::reserved_bytes::ReservedBytes;
 
 /// Sets the browser's reconnection delay, in milliseconds.
 const SSE_BEGIN: &[u8] = b"retry: 1000\n";

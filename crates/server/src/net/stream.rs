@@ -1,11 +1,13 @@
 //! A client connection, with or without TLS.
 
 use std::io::{self, BufRead as _, IoSlice};
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use firn_peer::client_cert_name;
+use firn_service::input_buffer::ClientStream;
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -46,17 +48,21 @@ impl Stream {
             Self::Tls(stream) => client_cert_name(stream.get_ref().1),
         }
     }
+}
 
-    /// Ready when there is input to read, or at end of stream.
-    pub(crate) fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+impl ClientStream for Stream {
+    fn peek(&self) -> io::Result<usize> {
+        socket2::SockRef::from(self.socket()).peek(&mut [MaybeUninit::uninit()])
+    }
+
+    fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Plain(stream) => stream.poll_read_ready(cx),
             Self::Tls(stream) => Pin::new(stream).poll_fill_buf(cx).map_ok(drop),
         }
     }
 
-    /// Reads available input into the spare capacity of `buffer`. Returns 0 at end of stream.
-    pub(crate) fn try_read_buf(&mut self, buffer: &mut Vec<u8>) -> io::Result<usize> {
+    fn try_read_buf(&mut self, buffer: &mut Vec<u8>) -> io::Result<usize> {
         match self {
             Self::Plain(stream) => stream.try_read_buf(buffer),
             Self::Tls(stream) => {

@@ -37,8 +37,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
 use crate::config::Timeouts;
-use crate::net::input_buffer::{BUFFER_INPUT_AFTER, InputBuffer};
 use crate::net::stream::Stream;
+use firn_service::input_buffer::{BUFFER_INPUT_AFTER, InputBuffer};
 
 const IDLE: u64 = 0;
 const HEAD: u64 = 1;

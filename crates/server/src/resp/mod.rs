@@ -1,80 +1,21 @@
-//! The RESP front end: the Redis protocol, versions 2 and 3, on its own listener.
-//!
-//! | Module | Owns |
-//! |---|---|
-//! | [`parse`] | the zero-copy request parser |
-//! | [`command`] | command handlers, and the commands that a user may run |
-//! | [`table`] | the command table |
-//! | [`session`] | connection state and command dispatch |
-//! | [`connection`] | the connection loop: read, execute, acknowledge, write |
-//! | `long_reads` | larger reads for clients that send many writes |
-//! | [`wait`] | what a command can wait for |
-//! | [`blocked`] | blocking commands |
-//! | [`shared`] | state shared by all connections |
-//! | [`stats`] | the counters of `INFO` |
-//! | [`clients`], [`broker`] | connected clients, and the pub/sub broker |
-//! | [`notifications`], `expired` | which keyspace notifications are sent; the `expired` notification |
-//! | [`relay`], `relayed` | pub/sub between nodes: the sending and the receiving side |
-//! | `view`, `sentinel` | the nodes as clients see them; `SENTINEL` |
-//! | `role`, `sentinel_table` | whether a listener serves data or is a Sentinel; the commands of the latter |
-//! | `auth` | client certificates and channel permissions |
-//! | [`queue`] | the commands queued by `MULTI` |
-//! | `txn`, [`client`], `pubsub`, `commands`, `topology`, `acl` | connection and server commands |
-//! | `watchdog` | detects stuck threads |
-//! | [`docgen`] | generates `docs/reference/redis-commands.md` |
-//!
-//! The data commands are implemented in [`firn_service::redis`].
+//! The listener for the Redis protocol: sockets, threads and background tasks around [`firn_resp`].
 //!
 //! **Threads.** Connections are assigned round-robin to dedicated threads, one per two CPUs, each with a
 //! single-threaded runtime. A command takes about a microsecond, less than a multi-threaded runtime spends on waking
 //! threads and moving tasks. With one request in flight on each of 50 connections, such a runtime used 50% more CPU
 //! time. Slow work runs on the blocking pool.
-//!
-//! A connection is one task. It reads all available input, runs the commands synchronously, waits once for the
-//! acknowledgement of their writes, and sends the replies in one write.
 
-mod acl;
-mod auth;
-pub mod blocked;
-pub mod broker;
-pub mod client;
-pub mod clients;
-pub mod command;
-mod commands;
-pub mod connection;
-pub mod docgen;
-mod expired;
-pub mod invalidation;
-mod long_reads;
-pub mod monitor;
-pub mod notifications;
-pub mod parse;
-mod patterns;
-pub mod pause;
-mod pubsub;
-pub mod queue;
-pub mod relay;
-mod relayed;
-mod role;
-mod sentinel;
-mod sentinel_table;
-pub mod session;
-pub mod shared;
-pub mod stats;
-pub mod table;
-mod topology;
-pub mod tracking;
-mod txn;
-mod view;
-pub mod wait;
+mod host;
 mod watchdog;
 
 use std::os::fd::AsRawFd as _;
-use std::pin::pin;
 use std::sync::Arc;
 
 use firn_io::rng::Entropy;
 use firn_peer::Tls;
+use firn_resp::Frontend;
+use firn_resp::connection::Accepted;
+use firn_resp::stats::ThreadCounters;
 use firn_service::Core;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -84,11 +25,8 @@ use crate::config::Config;
 use crate::drain::{Phase, reached};
 use crate::net::handshake::{self, Handshake};
 use crate::net::listen::{ConnectionLimiter, ConnectionSlot};
-use crate::resp::client::drain_all;
-use crate::resp::connection::{RespTimeouts, serve_connection};
-use crate::resp::role::SentinelRole;
-use crate::resp::shared::Shared;
-use crate::resp::table::COMMANDS;
+use crate::net::stream::Stream;
+use crate::resp::host::settings_of;
 use crate::resp::watchdog::Heartbeat;
 use crate::telemetry::metrics::Metrics;
 
@@ -101,8 +39,9 @@ const PLAIN: &str = "-ERR this port speaks TLS only: use redis-cli --tls or a re
 #[derive(Debug)]
 pub struct RespFrontend {
     listener: TcpListener,
-    shared: Arc<Shared>,
-    timeouts: RespTimeouts,
+    frontend: Frontend,
+    metrics: Arc<Metrics>,
+    max_clients: u64,
     handshake: Arc<Handshake>,
     threads: u64,
 }
@@ -112,29 +51,19 @@ impl RespFrontend {
     pub fn new(
         listener: TcpListener,
         tls: Option<Arc<Tls>>,
-        backend: (Core, Option<Arc<Cluster>>),
+        (core, cluster): (Core, Option<Arc<Cluster>>),
         metrics: Arc<Metrics>,
         entropy: Arc<dyn Entropy>,
         config: &Config,
     ) -> Self {
         let port = listener.local_addr().map_or(0, |address| address.port());
-        let names = COMMANDS.rows.iter().map(|command| command.name).collect();
-        let shared = Arc::new(Shared::new(
-            backend,
-            metrics,
-            entropy,
-            (config, port),
-            names,
-        ));
-        let receiver = relayed::Receiver(Arc::downgrade(&shared));
-        shared.core.redis().set_subscribers(receiver);
+        let settings = settings_of(config, port);
+        let cluster = cluster.map(|cluster| cluster as Arc<dyn firn_resp::host::Cluster>);
         Self {
             listener,
-            shared,
-            timeouts: RespTimeouts {
-                idle: config.resp_idle_timeout,
-                write: config.timeouts().write,
-            },
+            frontend: Frontend::new(core, cluster, metrics.clone(), entropy, &settings),
+            metrics,
+            max_clients: config.connections,
             handshake: Handshake::new(tls, handshake::RESP, PLAIN.into(), config),
             threads: config.resp_threads,
         }
@@ -143,21 +72,17 @@ impl RespFrontend {
     /// Creates a front end that serves no data, and answers as a Redis Sentinel that monitors this one.
     pub(crate) fn sentinel(&self, listener: TcpListener, config: &Config) -> std::io::Result<Self> {
         let address = listener.local_addr()?;
-        let role = SentinelRole {
-            data: Arc::clone(&self.shared),
-            data_address: self.address()?,
-            is_open: config.sentinel_open,
-            peers: Default::default(),
-        };
         let advertised = config.advertise_sentinel.clone();
         let advertised = advertised.unwrap_or_else(|| address.to_string());
-        let _ = self.shared.sentinel_address.set(advertised);
-        let commands = sentinel_table::COMMANDS.rows.iter();
-        let names = commands.map(|command| command.name).collect();
+        let settings = settings_of(config, address.port());
+        let is_open = config.sentinel_open;
         Ok(Self {
             listener,
-            shared: Arc::new(Shared::of_sentinel(role, names, config, address.port())),
-            timeouts: self.timeouts,
+            frontend: self
+                .frontend
+                .sentinel(self.address()?, advertised, is_open, &settings),
+            metrics: Arc::clone(&self.metrics),
+            max_clients: self.max_clients,
             handshake: Arc::clone(&self.handshake),
             threads: 1,
         })
@@ -175,22 +100,23 @@ impl RespFrontend {
     pub(crate) async fn serve(self, mut phase: watch::Receiver<Phase>, alive: mpsc::Sender<()>) {
         let Self {
             listener,
-            shared,
-            timeouts,
+            frontend,
+            metrics,
+            max_clients,
             handshake,
             threads,
         } = self;
         let heartbeats: Vec<_> = (0..threads).map(|_| Heartbeat::default()).collect();
         let worker =
-            |beat: &Heartbeat| start_worker(&shared, timeouts, &handshake, &phase, beat.clone());
+            |beat: &Heartbeat| start_worker(&frontend, &metrics, &handshake, &phase, beat.clone());
         let workers: Vec<_> = heartbeats.iter().map(worker).collect();
-        if shared.sentinel().is_some() {
-            spawn_sentinel_tasks(&shared, &phase);
+        if frontend.is_sentinel() {
+            spawn_sentinel_tasks(&frontend, &metrics, &phase);
         } else {
-            spawn_data_tasks(&shared, heartbeats, &phase);
+            spawn_data_tasks(&frontend, &metrics, heartbeats, &phase);
         }
         let mut next_worker = 0;
-        let mut limiter = ConnectionLimiter::new(&shared.metrics, shared.max_clients, TOO_MANY);
+        let mut limiter = ConnectionLimiter::new(&metrics, max_clients, TOO_MANY);
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -210,87 +136,96 @@ impl RespFrontend {
         }
         drop(workers);
         drop(listener);
-        shared.pause.set(None);
-        // A connection that registers after this call checks for shutdown itself.
-        drain_all(&shared, false);
+        frontend.drain();
         drop(alive);
         reached(&mut phase, Phase::Aborting).await;
-        drain_all(&shared, true);
+        frontend.abort();
+    }
+}
+
+/// Resolves when shutdown begins.
+async fn draining(mut phase: watch::Receiver<Phase>) {
+    reached(&mut phase, Phase::Draining).await;
+}
+
+async fn until_draining(phase: watch::Receiver<Phase>, work: impl Future<Output = ()>) {
+    tokio::select! {
+        () = draining(phase) => {}
+        () = work => {}
     }
 }
 
 /// Starts the background tasks of the listener for data.
 fn spawn_data_tasks(
-    shared: &Arc<Shared>,
+    frontend: &Frontend,
+    metrics: &Metrics,
     heartbeats: Vec<Heartbeat>,
     phase: &watch::Receiver<Phase>,
 ) {
-    let task = |name| shared.metrics.tasks.register(name);
-    task("resp_user_changes").spawn(|_| watch_user_changes(Arc::clone(shared), phase.clone()));
-    task("resp_statistics").spawn(|_| sample_stats(Arc::clone(shared), phase.clone()));
-    task("sentinel_announcements").spawn(|_| sentinel::announce(Arc::clone(shared), phase.clone()));
-    task("expired_notifications")
-        .spawn(|task| expired::run(Arc::clone(shared), phase.clone(), task));
-    task("cache_invalidation")
-        .spawn(|task| tracking::follow::run(Arc::clone(shared), phase.clone(), task));
-    task("resp_watchdog").spawn(|_| watchdog::run(shared.core.clone(), heartbeats, phase.clone()));
+    let task = |name| metrics.tasks.register(name);
+    let run = |work| until_draining(phase.clone(), work);
+    task("resp_user_changes").spawn(|_| run(frontend.watch_user_changes()));
+    task("resp_statistics").spawn(|_| run(frontend.sample_stats()));
+    task("sentinel_announcements").spawn(|_| run(frontend.announce_failovers()));
+    task("expired_notifications").spawn(|task| run(frontend.publish_expired(Box::new(task))));
+    let stop = Box::pin(draining(phase.clone()));
+    task("cache_invalidation").spawn(|task| frontend.invalidate_caches(Box::new(task), stop));
+    task("resp_watchdog")
+        .spawn(|_| watchdog::run(frontend.core().clone(), heartbeats, phase.clone()));
 }
 
 /// Starts the background task of the Sentinel listener.
-fn spawn_sentinel_tasks(shared: &Arc<Shared>, phase: &watch::Receiver<Phase>) {
-    let user_changes = watch_user_changes(Arc::clone(shared), phase.clone());
-    let announcements = sentinel::announce(Arc::clone(shared), phase.clone());
-    let task = shared.metrics.tasks.register("sentinel_listener");
-    task.spawn(|_| async {
+fn spawn_sentinel_tasks(frontend: &Frontend, metrics: &Metrics, phase: &watch::Receiver<Phase>) {
+    let user_changes = frontend.watch_user_changes();
+    let announcements = frontend.announce_failovers();
+    let work = async {
         tokio::join!(user_changes, announcements);
-    });
+    };
+    let task = metrics.tasks.register("sentinel_listener");
+    task.spawn(|_| until_draining(phase.clone(), work));
 }
 
-/// Wakes all connections when users change. A subscriber runs no commands, so it would not notice otherwise. Closes
-/// them when the node stops belonging to its store.
-async fn watch_user_changes(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
-    let mut generation = shared.core.store().access().generation();
-    loop {
-        tokio::select! {
-            () = reached(&mut phase, Phase::Draining) => return,
-            () = shared.core.store().access().changed_since(generation) => {}
-            () = shared.core.store().standing().dismissed() => drain_all(&shared, true),
-        }
-        let now = shared.core.store().access().generation();
-        if std::mem::replace(&mut generation, now) != now {
-            pubsub::recheck_logins(&shared);
-        }
-    }
-}
-
-/// Takes the samples for the rates and the peak of memory in `INFO`.
-async fn sample_stats(shared: Arc<Shared>, mut phase: watch::Receiver<Phase>) {
-    loop {
-        tokio::select! {
-            () = reached(&mut phase, Phase::Draining) => return,
-            () = tokio::time::sleep(stats::SAMPLE_INTERVAL) => {}
-        }
-        shared.stats.sample();
-        commands::memory::measure(&shared);
+async fn serve_stream(
+    frontend: &Frontend,
+    metrics: &Metrics,
+    stream: Stream,
+    counters: Arc<ThreadCounters>,
+) {
+    let name = |address: std::net::SocketAddr| address.to_string();
+    let socket = stream.socket().as_raw_fd();
+    let client = Accepted {
+        address: stream.socket().peer_addr().map(name).unwrap_or_default(),
+        local_address: stream.socket().local_addr().map(name).unwrap_or_default(),
+        certificate_name: stream.certificate_name(),
+        stream: Box::new(stream),
+    };
+    let connection = frontend.serve(client, counters);
+    if frontend.core().store().is_node() {
+        Arc::clone(&metrics.departures)
+            .serve(socket, connection)
+            .await;
+    } else {
+        connection.await;
     }
 }
 
 /// An accepted socket for a worker, with its connection slot and its shutdown guard.
-type Accepted = (std::net::TcpStream, ConnectionSlot, mpsc::Sender<()>);
+type Incoming = (std::net::TcpStream, ConnectionSlot, mpsc::Sender<()>);
 
 /// Starts a worker thread. It runs until the returned sender is dropped and its connections have closed.
 fn start_worker(
-    shared: &Arc<Shared>,
-    timeouts: RespTimeouts,
+    frontend: &Frontend,
+    metrics: &Arc<Metrics>,
     handshake: &Arc<Handshake>,
     phase: &watch::Receiver<Phase>,
     heartbeat: Heartbeat,
-) -> mpsc::UnboundedSender<Accepted> {
-    let (sender, mut receiver) = mpsc::unbounded_channel::<Accepted>();
-    let shared = Arc::clone(shared);
+) -> mpsc::UnboundedSender<Incoming> {
+    let (sender, mut receiver) = mpsc::unbounded_channel::<Incoming>();
+    let frontend = frontend.clone();
+    let metrics = Arc::clone(metrics);
     let handshake = Arc::clone(handshake);
     let phase = phase.clone();
-    let counters = shared.stats.add_thread();
+    let counters = frontend.add_thread();
     let serve = async move {
         tokio::spawn(heartbeat.beat());
         let mut connections = tokio::task::JoinSet::new();
@@ -298,8 +233,11 @@ fn start_worker(
             tokio::select! {
                 next = receiver.recv() => {
                     let Some((stream, slot, alive)) = next else { break };
-                    let (shared, handshake) = (Arc::clone(&shared), Arc::clone(&handshake));
-                    let (mut phase, counters) = (phase.clone(), Arc::clone(&counters));
+                    let frontend = frontend.clone();
+                    let metrics = Arc::clone(&metrics);
+                    let handshake = Arc::clone(&handshake);
+                    let counters = Arc::clone(&counters);
+                    let mut phase = phase.clone();
                     connections.spawn(async move {
                         let begin = async { handshake.begin(TcpStream::from_std(stream)?).await };
                         let handshake_result = tokio::select! {
@@ -307,19 +245,12 @@ fn start_worker(
                             handshake_result = begin => handshake_result,
                             () = reached(&mut phase, Phase::Draining) => return,
                         };
-                        let stream = match handshake_result {
-                            Ok(stream) => stream,
-                            Err(error) => return shared.metrics.handshake_failed(&error),
-                        };
-                        let socket = stream.socket().as_raw_fd();
-                        let is_node = shared.core.store().is_node();
-                        let departures = Arc::clone(&shared.metrics.departures);
-                        let connection = pin!(serve_connection(stream, (shared, counters), timeouts, slot, alive));
-                        if is_node {
-                            departures.serve(socket, connection).await;
-                        } else {
-                            connection.await;
+                        match handshake_result {
+                            Ok(stream) => serve_stream(&frontend, &metrics, stream, counters).await,
+                            Err(error) => metrics.handshake_failed(&error),
                         }
+                        drop(slot);
+                        drop(alive);
                     });
                 }
                 Some(_) = connections.join_next() => {}

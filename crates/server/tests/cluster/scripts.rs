@@ -33,7 +33,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use firn_server::resp::parse::Parser;
+use firn_resp::parse::Parser;
 use firn_service::redis::table::COMMANDS;
 use firn_testkit::redis::Redis;
 use firn_testkit::resp::{Reply, Resp, encode, ok};

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use firn_resp::command::need;
+use firn_resp::docgen::commands;
 use firn_server::grpc::docgen as methods;
 use firn_server::grpc::proto::BatchRequest;
 use firn_server::http::openapi;
-use firn_server::resp::command::need;
-use firn_server::resp::docgen::commands;
 use firn_service::access::Requirement;
 use firn_testkit::checks::protocols::{
     KEY, OTHER, Protocols, User, UserSelection, deletes, is_refused,

@@ -600,7 +600,10 @@ async fn the_listed_commands_are_those_of_redis() {
         text.push_str(line);
         text.push('\n');
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/resp/redis-commands.txt");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../resp/src/redis-commands.txt"
+    );
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(path, &text).unwrap();
     }

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use firn_resp::command::{Command, CommandHandler, need};
+use firn_resp::docgen::commands;
 use firn_server::grpc::docgen as methods;
 use firn_server::grpc::proto::batch_request::{Delete, Op, op};
 use firn_server::grpc::proto::*;
 use firn_server::http::openapi;
-use firn_server::resp::command::{Command, CommandHandler, need};
-use firn_server::resp::docgen::commands;
 use firn_service::access::{Requirement, Right};
 use prost::Message;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

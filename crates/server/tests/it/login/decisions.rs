@@ -1,8 +1,8 @@
 //! A request gets the same decision in every protocol.
 
+use firn_resp::command::need;
+use firn_resp::docgen::commands;
 use firn_server::grpc::proto::{CommandRequest, DeleteRangeRequest};
-use firn_server::resp::command::need;
-use firn_server::resp::docgen::commands;
 use firn_service::access::Requirement;
 use firn_testkit::checks::protocols::is_refused;
 use firn_testkit::grpc::Rpc;

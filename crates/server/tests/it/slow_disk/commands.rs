@@ -1,8 +1,8 @@
 //! Every Redis command gives the same result on cold data as on warm data, and waits on the blocking pool.
 
 use firn_io::Env;
-use firn_server::resp::command::CommandHandler;
-use firn_server::resp::docgen::commands;
+use firn_resp::command::CommandHandler;
+use firn_resp::docgen::commands;
 use firn_testkit::checks::atomicity::failures::dumps;
 use firn_testkit::checks::atomicity::{CommandLine, is_error, run, run_all, samples, words};
 use firn_testkit::checks::protocols;

@@ -1,0 +1,268 @@
+//! The pub/sub broker, for published messages and keyspace notifications.
+//!
+//! A message is encoded once per protocol version and queued in each subscriber's mailbox. Nothing is stored. As in
+//! Redis, a subscriber that reads too slowly is disconnected ([`Client::push`]), which is better than silently dropping
+//! messages. Messages for subscribers that lag count against `limits.inflight_bytes`, once however many share them.
+//!
+//! Matching patterns has a limit of steps. The subscribers of a pattern that exceeds it are disconnected too,
+//! because the message may have been for them. `Broker::check_channel` keeps a publisher from causing that by mistake,
+//! with a long channel name.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+
+use firn_service::Core;
+use firn_service::budget::Budget;
+use firn_service::message::Message;
+use firn_service::redis::error::{CommandResult, command_error};
+use firn_service::redis::glob;
+use firn_service::redis::reply::{Proto, ReplyBuffer};
+
+use crate::clients::{Client, ClientMessage};
+use crate::patterns;
+use firn_service::reserved_bytes::ReservedBytes;
+
+/// A subscriber lags if this many bytes are queued for it.
+const LAG_BYTES: usize = 256 << 10;
+
+pub(super) type Subscribers = BTreeMap<u64, Arc<Client>>;
+pub(super) type Names = BTreeMap<Vec<u8>, Subscribers>;
+
+/// The kind of a subscription. The numbers are part of the calls between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Channels = 0,
+    Patterns = 1,
+    Shards = 2,
+}
+
+/// The subscribers of each channel and pattern.
+#[derive(Debug, Default)]
+pub struct Broker {
+    pub(super) channels: RwLock<Names>,
+    pub(super) patterns: RwLock<Names>,
+    /// The channels of `SPUBLISH`.
+    pub(super) shards: RwLock<Names>,
+    /// The budget for lagging subscribers, and the use up to which they may reserve from it.
+    budget: Option<(Budget, u64)>,
+}
+
+/// The subscriptions of one connection.
+#[derive(Debug, Default)]
+pub struct Subscriptions {
+    pub(super) channels: BTreeSet<Vec<u8>>,
+    pub(super) patterns: BTreeSet<Vec<u8>>,
+    pub(super) shards: BTreeSet<Vec<u8>>,
+}
+
+impl Subscriptions {
+    /// Whether there is at least one subscription.
+    #[inline]
+    pub fn any(&self) -> bool {
+        !self.channels.is_empty() || !self.patterns.is_empty() || !self.shards.is_empty()
+    }
+}
+
+impl Broker {
+    /// A broker whose lagging subscribers leave a quarter of the server's budget to requests.
+    pub(crate) fn within_budget(core: &Core) -> Self {
+        let max_used_bytes = core.store().limits().inflight_bytes / 4 * 3;
+        Self {
+            budget: Some((core.store().budget().clone(), max_used_bytes)),
+            ..Self::default()
+        }
+    }
+
+    /// Returns a message that counts against the budget until it is dropped. `None` if it does not fit.
+    fn counted(&self, bytes: &Bytes) -> Option<Bytes> {
+        let Some((budget, max_used_bytes)) = &self.budget else {
+            return Some(bytes.clone());
+        };
+        if budget.used_bytes() + bytes.len() as u64 > *max_used_bytes {
+            return None;
+        }
+        let reservation = budget.reserve_body(bytes.len()).ok()?;
+        Some(ReservedBytes::wrap(bytes.clone(), Some(reservation)))
+    }
+
+    pub(super) fn names(&self, kind: Kind) -> &RwLock<Names> {
+        match kind {
+            Kind::Channels => &self.channels,
+            Kind::Patterns => &self.patterns,
+            Kind::Shards => &self.shards,
+        }
+    }
+
+    /// Fails if the channel name is too long to match it against the patterns that the publisher's own user has on
+    /// this node. The patterns of others cannot keep anybody from publishing.
+    pub(crate) fn check_channel(&self, message: Message<'_>, publisher: &Client) -> CommandResult {
+        let names = self.patterns.read();
+        let user = LazyCell::new(|| publisher.names.lock().user.clone());
+        let is_own = |client: &Client| {
+            let user = &*user;
+            client.names.lock().user == *user
+        };
+        let own = names.iter().filter(|(_, all)| clients_of(all).any(is_own));
+        let own = own.map(|(pattern, _)| &pattern[..]);
+        if !message.is_sharded && patterns::is_too_long(message.channel, own) {
+            return Err(command_error(
+                "ERR the subscribed patterns need more than 256 steps for each byte of this channel name, so the \
+                 message was not published: use a name of at most 256 bytes",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Calls `visit` with each group of subscribers that a message is for, and the elements of their push. Calls
+    /// `undecided` with the subscribers of each pattern that takes too many steps. Returns the number of receivers.
+    fn route(
+        &self,
+        message: Message<'_>,
+        visit: impl Fn(&Subscribers, &[&[u8]]),
+        mut undecided: impl FnMut(&Subscribers),
+    ) -> usize {
+        let Message { channel, text, .. } = message;
+        let names = if message.is_sharded {
+            &self.shards
+        } else {
+            &self.channels
+        };
+        let mut receivers = 0;
+        if let Some(listeners) = names.read().get(channel) {
+            visit(listeners, &[message.kind().as_bytes(), channel, text]);
+            receivers += listeners.len();
+        }
+        if message.is_sharded {
+            return receivers;
+        }
+        let mut subject = patterns::Channel::new(channel);
+        for (pattern, listeners) in &*self.patterns.read() {
+            match subject.matches(pattern, clients_of(listeners)) {
+                Some(true) => {
+                    visit(listeners, &[b"pmessage", pattern, channel, text]);
+                    receivers += listeners.len();
+                }
+                Some(false) => {}
+                None => undecided(listeners),
+            }
+        }
+        receivers
+    }
+
+    /// Sends a message and returns the number of receivers.
+    pub fn publish(&self, message: Message<'_>) -> usize {
+        let mut closed = BTreeSet::new();
+        let close = |listeners: &Subscribers| {
+            for client in listeners.values().filter(|client| closed.insert(client.id)) {
+                tracing::warn!(
+                    client = client.id,
+                    address = client.address,
+                    channel_bytes = message.channel.len(),
+                    "closing a subscriber whose pattern takes too many steps to match"
+                );
+                client.send(ClientMessage::Close);
+            }
+        };
+        let send = |listeners: &Subscribers, parts: &[&[u8]]| {
+            Encoded::of(parts).send(listeners, self);
+        };
+        self.route(message, send, close)
+    }
+
+    /// The number of subscribers that would receive a message.
+    pub fn count(&self, message: Message<'_>) -> usize {
+        self.route(message, |_, _| {}, |_| {})
+    }
+
+    /// The number of subscribers of one channel or pattern.
+    pub(crate) fn subscribers(&self, kind: Kind, name: &[u8]) -> usize {
+        self.names(kind).read().get(name).map_or(0, BTreeMap::len)
+    }
+
+    /// The channels or patterns that have subscribers and may match `pattern`. That includes the names that take too
+    /// many steps, so the node that has the client must match them again.
+    pub(crate) fn list(&self, kind: Kind, pattern: Option<&[u8]>) -> BTreeSet<Vec<u8>> {
+        let mut matcher = glob::Matcher::new(pattern.unwrap_or(b"*"));
+        let may_match = |name: &&Vec<u8>| matcher.matches(name).unwrap_or(true);
+        let names = self.names(kind).read();
+        names.keys().filter(may_match).cloned().collect()
+    }
+
+    /// The numbers of channels and of patterns that have subscribers.
+    pub fn len(&self) -> (usize, usize) {
+        (self.channels.read().len(), self.patterns.read().len())
+    }
+
+    /// Whether no channel or pattern has a subscriber. Shard channels are not counted.
+    pub fn is_empty(&self) -> bool {
+        self.len() == (0, 0)
+    }
+
+    /// Removes all subscriptions of a connection.
+    pub fn leave(&self, client: &Client, subscriptions: &Subscriptions) {
+        for (names, subscribed) in [
+            (&self.channels, &subscriptions.channels),
+            (&self.patterns, &subscriptions.patterns),
+            (&self.shards, &subscriptions.shards),
+        ] {
+            let mut names = names.write();
+            for name in subscribed {
+                remove(&mut names, name, client.id);
+            }
+        }
+    }
+}
+
+fn clients_of(subscribers: &Subscribers) -> impl Iterator<Item = &Client> {
+    subscribers.values().map(Arc::as_ref)
+}
+
+pub(super) fn remove(names: &mut Names, name: &[u8], id: u64) {
+    if let Some(listeners) = names.get_mut(name) {
+        listeners.remove(&id);
+        if listeners.is_empty() {
+            names.remove(name);
+        }
+    }
+}
+
+/// A message encoded in RESP2 and in RESP3.
+struct Encoded([bytes::Bytes; 2]);
+
+impl Encoded {
+    fn of(parts: &[&[u8]]) -> Self {
+        Self([Proto::V2, Proto::V3].map(|proto| {
+            let mut out = ReplyBuffer::new();
+            out.proto = proto;
+            out.push(parts.len());
+            for part in parts {
+                out.bulk(part);
+            }
+            out.bytes.into()
+        }))
+    }
+
+    /// Queues the message for each subscriber.
+    fn send(&self, listeners: &Subscribers, broker: &Broker) {
+        let mut counted = [None, None];
+        for client in listeners.values() {
+            let version = usize::from(client.proto() == Proto::V3);
+            let bytes = &self.0[version];
+            let message = if client.queued_bytes() < LAG_BYTES {
+                Some(bytes.clone())
+            } else {
+                counted[version]
+                    .get_or_insert_with(|| broker.counted(bytes))
+                    .clone()
+            };
+            match message {
+                Some(message) => client.push(ClientMessage::Message(message), bytes.len()),
+                None => client.close_as_too_slow(),
+            }
+        }
+    }
+}

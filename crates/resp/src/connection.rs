@@ -1,0 +1,834 @@
+//! The connection loop: read, execute, wait for acknowledgements, write.
+//!
+//! Each connection is one task with an input and an output buffer. It awaits only when [`Session::step`] asks for it,
+//! and moves with all its state to the blocking pool when a command has to wait for the disk. Replies are sent when all
+//! received commands have run, or when [`OUT_BYTES`] are buffered, or earlier if `limits.inflight_bytes` is short. No
+//! further command runs while the client does not read, so the buffer exceeds that size by at most one command's
+//! replies. Input that arrives in the meantime is buffered, up to a limit.
+//!
+//! A command that waited runs again only after `Socket::ensure_connected`, so that a disconnected client consumes no
+//! element. Messages are sent only after [`Session::check_login`].
+
+mod caching;
+mod executor;
+mod pool;
+
+use std::future::{Future as _, poll_fn};
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use firn_service::error::Error;
+use firn_service::redis::error::fault_of;
+use firn_service::redis::read_ahead;
+use firn_service::store::cold::ColdRetries;
+use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::mpsc::{self, UnboundedReceiver};
+use tokio::time::Sleep;
+
+use crate::blocked;
+use crate::client::stop_listening;
+use crate::clients::{Client, ClientMessage};
+use crate::command::Table;
+use crate::long_reads::{LONG_READ_BYTES, LongRead};
+use crate::parse::{ParseStatus, Parser, ProtocolError};
+use crate::session::{Session, Wait};
+use crate::shared::Shared;
+use crate::stats::ThreadCounters;
+use crate::wait::{SessionWait, Suspension, WaitResult};
+use crate::{sentinel_table, table};
+use firn_service::input_buffer::{BUFFER_INPUT_AFTER, ClientStream, InputBuffer, Peer};
+
+/// Replies are flushed when this many bytes are buffered, even if more commands are pending.
+pub const OUT_BYTES: usize = 1 << 20;
+/// The flush threshold for a client that has not authenticated.
+const UNAUTHENTICATED_OUT_BYTES: usize = 4 << 10;
+/// The initial capacity of a buffer, and the largest capacity that an idle connection keeps, in bytes.
+const SMALL_BUFFER: usize = 2 << 10;
+const MAX_IDLE_BUFFER: usize = 64 << 10;
+/// Reads grow to this size while they fill the buffer. Only a large argument or a [`LongRead`] gets more.
+const MAX_SHORT_READ_BYTES: usize = 16 << 10;
+/// Other connections of the thread get a turn after this many commands.
+const COMMANDS_PER_TURN: usize = 1_024;
+/// Maximum number of bytes reserved for one read.
+const MAX_READ_BYTES: usize = 1 << 20;
+/// Input buffers larger than this many bytes count against `limits.inflight_bytes`.
+const FREE_BYTES: usize = 256 << 10;
+
+/// The timeouts of a connection.
+#[derive(Clone, Copy, Debug)]
+struct RespTimeouts {
+    /// Timeout for the next command. Zero disables it.
+    idle: Duration,
+    /// Timeout for a write to the client that makes no progress.
+    write: Duration,
+}
+
+/// The write timeout for a reply that exceeds the memory budget but can no longer be refused, such as the leader's
+/// reply to a forwarded command.
+const OVER_BUDGET_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Why command execution stopped.
+#[derive(Debug)]
+enum Next {
+    /// All received commands have run.
+    Input,
+    /// The replies so far must be sent, usually because the output buffer is full.
+    Flush,
+    /// Other connections must get a turn.
+    Yield,
+    /// The connection must close, for example after `QUIT` or a protocol error.
+    Close,
+    /// A command has to wait for the service.
+    Wait(Wait),
+    /// A command has to wait for an event of this front end.
+    SessionWait(Box<SessionWait>),
+}
+
+/// The state of a connection, apart from its socket.
+struct Connection {
+    session: Session,
+    parser: Parser,
+    buffer: Vec<u8>,
+    /// A request was parsed and has not finished.
+    has_request: bool,
+    /// The error that ends the connection once the commands before it have run. The parser reports it only once.
+    protocol_error: Option<ProtocolError>,
+    /// The size of the next read, in bytes.
+    read_size: usize,
+    permit: Option<OwnedSemaphorePermit>,
+    /// Whether the last read has filled the buffer, so that more input is probably waiting.
+    is_input_waiting: bool,
+    /// Whether the last such read held a pipeline of writes.
+    wants_long_reads: bool,
+    long_read: Option<LongRead>,
+}
+
+impl Connection {
+    fn run(&mut self) -> Next {
+        self.session.client.record_input(self.buffer.len());
+        // The blocking pool hands the connection back after the commands that it can have read ahead.
+        let mut commands_left = if self.session.may_block {
+            read_ahead::MAX_COMMANDS
+        } else {
+            COMMANDS_PER_TURN
+        };
+        loop {
+            if commands_left == 0 && !self.session.may_block {
+                return Next::Yield;
+            }
+            self.parser.is_unauthenticated = self.session.is_unauthenticated();
+            let out_bytes = if self.parser.is_unauthenticated {
+                UNAUTHENTICATED_OUT_BYTES
+            } else {
+                OUT_BYTES
+            };
+            let is_full =
+                !self.session.may_buffer_replies() || self.session.out.bytes.len() > out_bytes;
+            if is_full || commands_left == 0 {
+                self.session.hold_prefetched();
+                return match self.session.flush_plain_writes() {
+                    Ok(()) => Next::Flush,
+                    Err(reason) => Next::Wait(reason),
+                };
+            }
+            if !self.has_request {
+                let error = self.protocol_error.take();
+                match error.map_or_else(|| self.parser.next(&self.buffer), Err) {
+                    Ok(ParseStatus::Request) => self.has_request = true,
+                    Ok(ParseStatus::Incomplete) => {
+                        self.session.clear_prefetch();
+                        return match self.session.flush_writes() {
+                            Ok(()) => Next::Input,
+                            Err(reason) => Next::Wait(reason),
+                        };
+                    }
+                    Err(error) => {
+                        if let Err(reason) = self.session.flush_writes() {
+                            self.protocol_error = Some(error);
+                            return Next::Wait(reason);
+                        }
+                        self.session.out.error(&format!("ERR {error}"));
+                        return Next::Close;
+                    }
+                }
+            }
+            let args = self.parser.args(&self.buffer);
+            // Prevents cross-protocol attacks: a web page can make a browser send HTTP to this port.
+            let name = args.get(0);
+            if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
+                tracing::warn!(
+                    client = self.session.client.address,
+                    "closed a connection that sent HTTP to the RESP port"
+                );
+                return Next::Close;
+            }
+            if name.eq_ignore_ascii_case(b"get") {
+                let rest = &self.buffer[self.parser.consumed()..];
+                if let Err(reason) = self.session.prefetch_gets(args, rest) {
+                    return Next::Wait(reason);
+                }
+            } else {
+                self.session.clear_prefetch();
+            }
+            match self.session.step(args) {
+                Ok(()) => {}
+                Err(Suspension::Service(wait)) => return Next::Wait(wait),
+                Err(Suspension::Session(wait)) => return Next::SessionWait(wait),
+            }
+            self.has_request = false;
+            commands_left -= 1;
+            if self.session.closing {
+                return match self.session.flush_plain_writes() {
+                    Ok(()) => Next::Close,
+                    Err(reason) => Next::Wait(reason),
+                };
+            }
+        }
+    }
+
+    /// Waits for the acknowledgement of the earlier writes, and then for what the current command needs.
+    async fn wait_for(&mut self, wait: SessionWait, socket: &mut Socket) -> io::Result<()> {
+        let session = &mut self.session;
+        session.settle().await;
+        match wait {
+            SessionWait::Login(credentials) => session.check_credentials(&credentials).await,
+            SessionWait::Pause(pause) => {
+                socket.write_before_waiting(session).await?;
+                socket.client.record_paused(true);
+                let waited = socket.wait(pause, session).await;
+                socket.client.record_paused(false);
+                waited?;
+                if session.may_block(self.parser.args(&self.buffer)) {
+                    socket.ensure_connected(session).await?;
+                }
+            }
+            SessionWait::Replicas { timeout, acked } => {
+                let since = session.start_clock();
+                socket.write_before_waiting(session).await?;
+                socket.wait(timeout, session).await?;
+                session.exclude_wait(since);
+                session.finish_wait(acked);
+                self.has_request = false;
+            }
+            SessionWait::Nodes { answers, limit } => session.wait_for_answers(answers, limit).await,
+            SessionWait::Versions(keys) => Box::pin(session.ask_for_versions(keys)).await,
+            SessionWait::Expiry(at_ms) => {
+                let backend = &session.shared.core.store().backend;
+                Box::pin(backend.expire_up_to(at_ms)).await;
+                session.current.wait_result = Some(WaitResult::Expiry);
+            }
+            SessionWait::StreamPositions(command) => {
+                Box::pin(blocked::fix_positions(session, command)).await;
+            }
+            SessionWait::Registration(keys) => {
+                Box::pin(caching::before_read(session, socket, keys)).await?;
+            }
+            SessionWait::Invalidations => {
+                session.acked();
+                Box::pin(caching::after_writes(session, socket)).await?;
+            }
+            // `run_connection` checks the client after every wait of a command that has been blocked.
+            SessionWait::BlockedRetry => {}
+        }
+        Ok(())
+    }
+
+    /// Discards consumed input and reserves space for the next read.
+    ///
+    /// # Errors
+    /// `limits.inflight_bytes` is exhausted.
+    fn reserve_input(&mut self) -> Result<(), Error> {
+        if self.parser.consumed() > 0 {
+            self.buffer.drain(..self.parser.consumed());
+            self.parser.discard_consumed();
+        }
+        if let Some(long_read) = self.long_read.take() {
+            self.buffer.shrink_to_fit();
+            self.permit = None;
+            drop(long_read);
+        }
+        if self.buffer.is_empty() && self.buffer.capacity() > MAX_IDLE_BUFFER {
+            self.buffer = Vec::new();
+            self.permit = None;
+            self.read_size = SMALL_BUFFER;
+        }
+        let missing = self.parser.missing_bytes(&self.buffer).min(MAX_READ_BYTES);
+        // The read goes beyond a large argument, and so shows whether other commands follow.
+        let read_size = self.read_size.max(missing + SMALL_BUFFER);
+        let min_spare = (self.read_size / 2).max(SMALL_BUFFER).max(missing);
+        if self.buffer.capacity() - self.buffer.len() < min_spare {
+            self.buffer.reserve(read_size);
+            let capacity = self.buffer.capacity();
+            if capacity > FREE_BYTES {
+                self.permit = None;
+                self.permit = Some(
+                    self.session
+                        .service()
+                        .store()
+                        .budget()
+                        .reserve_body(capacity)?,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Records whether the commands since the last read, if any have ended, belong to a pipeline of writes.
+    fn note_pipeline(&mut self) {
+        let session = &self.session;
+        if session.stats.counts.is_empty() {
+            return;
+        }
+        let mut writes = 0;
+        for calls in &session.stats.counts {
+            let command = session.table.rows.get(usize::from(calls.row));
+            if command.is_some_and(|command| command.flags.writes) {
+                writes += calls.ok;
+            }
+        }
+        let has_more_input = self.parser.consumed() < self.buffer.len();
+        self.wants_long_reads = writes > 1 || writes == 1 && has_more_input;
+    }
+
+    /// Called after a read that has filled the buffer: reads more next time, or now if that saves commits.
+    async fn read_more(&mut self, socket: &mut Socket) {
+        self.read_size = (self.read_size * 2).min(MAX_SHORT_READ_BYTES);
+        let is_short = (MAX_SHORT_READ_BYTES / 2..LONG_READ_BYTES / 2).contains(&self.buffer.len());
+        if !self.wants_long_reads || !is_short {
+            return;
+        }
+        let shared = &self.session.shared;
+        self.long_read = shared.long_reads.begin(shared.core.store().budget());
+        if self.long_read.is_some() {
+            self.buffer
+                .reserve_exact(LONG_READ_BYTES - self.buffer.len());
+            // The socket's buffer may be far smaller than a long read. The client refills it once it is empty, which
+            // the runtime only notices between two turns.
+            socket.read_waiting_input(&mut self.buffer);
+            while self.buffer.len() < self.buffer.capacity() {
+                let before = self.buffer.len();
+                tokio::task::yield_now().await;
+                socket.read_waiting_input(&mut self.buffer);
+                if self.buffer.len() == before {
+                    break;
+                }
+            }
+        }
+    }
+}
+
+/// Guard that unregisters the client, however the connection ends.
+struct Registration {
+    shared: Arc<Shared>,
+    client: Arc<Client>,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.shared.clients.lock().remove(&self.client.id);
+    }
+}
+
+/// A client that has connected.
+pub struct Accepted {
+    /// Its bytes, after any TLS handshake.
+    pub stream: Box<dyn ClientStream>,
+    /// Its address and port. The rate limit applies to that address.
+    pub address: String,
+    /// The address and port to which it has connected.
+    pub local_address: String,
+    /// The first DNS name in its certificate.
+    pub certificate_name: Option<Arc<str>>,
+}
+
+impl std::fmt::Debug for Accepted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Accepted").field(&self.address).finish()
+    }
+}
+
+/// Serves a client until the connection closes.
+pub(crate) async fn serve_connection(
+    accepted: Accepted,
+    shared: Arc<Shared>,
+    counters: Arc<ThreadCounters>,
+) {
+    let Accepted {
+        stream,
+        address,
+        local_address,
+        certificate_name,
+    } = accepted;
+    let timeouts = RespTimeouts {
+        idle: shared.idle_timeout,
+        write: shared.write_timeout,
+    };
+    counters.lock().connections += 1;
+    let addresses = (address, local_address);
+    let (mailbox, inbox) = mpsc::unbounded_channel();
+    let now = shared.core.store().clock().monotonic();
+    let id = shared.next_client();
+    let client = Arc::new(Client::new(id, addresses, certificate_name, now, mailbox));
+    shared.clients.lock().insert(client.id, Arc::clone(&client));
+    let registration = Registration {
+        shared: Arc::clone(&shared),
+        client: Arc::clone(&client),
+    };
+    if shared.core.store().is_draining() {
+        client.send(ClientMessage::Drain);
+    }
+    let parser = Parser::new(shared.max_bulk, shared.max_request);
+    let input_buffer = InputBuffer::new(shared.core.clone());
+    if !shared.core.store().access().is_loaded() {
+        // After a timeout the client is unauthenticated, and its commands get `NOAUTH`.
+        let _ = shared.core.store().wait_for_users().await;
+    }
+    let table: &Table = match shared.sentinel() {
+        Some(_) => &sentinel_table::COMMANDS,
+        None => &table::COMMANDS,
+    };
+    let connection = Box::new(Connection {
+        session: Session::new(shared, client, table, Arc::clone(&counters)),
+        parser,
+        buffer: Vec::new(),
+        has_request: false,
+        protocol_error: None,
+        read_size: SMALL_BUFFER,
+        permit: None,
+        is_input_waiting: false,
+        wants_long_reads: false,
+        long_read: None,
+    });
+    let mut socket = Socket {
+        stream,
+        client: Arc::clone(&registration.client),
+        counters,
+        inbox,
+        timeouts,
+        input_buffer,
+        messages: Vec::new(),
+        receipts: Vec::new(),
+        shutting_down: false,
+        unblock: None,
+    };
+    if let Err(error) = run_connection(connection, &mut socket).await {
+        tracing::debug!(%error, "connection ended");
+    }
+    drop(registration);
+}
+
+async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) -> io::Result<()> {
+    loop {
+        let started_at = connection.session.start_clock();
+        connection.session.client.record_active(started_at);
+        let mut next = connection.run();
+        let mut cold_retries = ColdRetries::default();
+        loop {
+            match next {
+                Next::Input | Next::Flush | Next::Close => {
+                    connection.session.settle().await;
+                    connection.session.acked();
+                    if let Some(answers) = connection.session.relayed.take() {
+                        answers.collect(None).await;
+                    }
+                    if connection.session.shared.trackers.any() {
+                        Box::pin(caching::before_replies(&mut connection.session, socket)).await?;
+                    } else {
+                        connection.session.caching.writes = Default::default();
+                    }
+                    if !connection.session.out.bytes.is_empty() {
+                        // Let other ready connections run first, so that their replies are sent together. A client
+                        // process with many connections is then woken once instead of once per reply.
+                        tokio::task::yield_now().await;
+                    }
+                    if matches!(next, Next::Flush) && !connection.session.closing {
+                        let since = connection.session.start_clock();
+                        socket.write(&mut connection.session).await?;
+                        connection.session.exclude_wait(since);
+                        socket.client.record_idle(false);
+                        socket.receipts.clear();
+                        next = connection.run();
+                        continue;
+                    }
+                    break;
+                }
+                Next::Yield => tokio::task::yield_now().await,
+                // No command returns `FrontEnd`, which cannot say what it waits for.
+                Next::Wait(Wait::Ack | Wait::FrontEnd) => connection.session.settle().await,
+                Next::Wait(Wait::ReadBarrier) => {
+                    connection.session.settle().await;
+                    let (stale, at_least) = connection.session.read_point();
+                    let service = connection.session.service().clone();
+                    let point = service.store().read_barrier(stale, at_least).await;
+                    let session = &mut connection.session;
+                    session.barrier_done(point);
+                    if session.caching.tracking.is_some() && session.multi.executed.is_none() {
+                        Box::pin(caching::before_commands(session, socket)).await?;
+                    }
+                }
+                Next::Wait(Wait::Outcome) => executor::run(&mut connection.session, socket).await?,
+                Next::Wait(Wait::Reservation) => connection.session.admit_plain().await,
+                Next::SessionWait(wait) => Box::pin(connection.wait_for(*wait, socket)).await?,
+                Next::Wait(Wait::Backpressure) => {
+                    Box::pin(connection.session.submit_plain_in_turn()).await
+                }
+                Next::Wait(wait @ (Wait::BlockingPool | Wait::Disk)) => {
+                    let may_retry = wait == Wait::Disk && pool::has_few_reads(&connection);
+                    let clock = connection.session.shared.core.store().clock();
+                    if !may_retry || !cold_retries.wait_for_turn(clock).await {
+                        (connection, next) = pool::run(connection, socket, wait).await?;
+                        continue;
+                    }
+                }
+            }
+            let blocked = connection.session.current.blocked.as_ref();
+            if blocked.is_some_and(|blocked| blocked.request.since_ms.is_some())
+                && !connection.session.is_waiting()
+            {
+                socket.ensure_connected(&mut connection.session).await?;
+            }
+            if connection.session.closing {
+                next = Next::Close;
+                continue;
+            }
+            // Do not count the wait as command time.
+            connection.session.start_clock();
+            next = connection.run();
+        }
+        let closing = matches!(next, Next::Close) || connection.session.closing;
+        if connection.is_input_waiting {
+            connection.note_pipeline();
+        }
+        let session = &mut connection.session;
+        session.count_commands(Some(started_at));
+        socket.write(session).await?;
+        if session.out.bytes.capacity() > MAX_IDLE_BUFFER {
+            session.out.bytes = Vec::new();
+        }
+        if closing {
+            return socket.close().await;
+        }
+        if let Err(error) = connection.reserve_input() {
+            let metrics = &connection.session.shared.telemetry;
+            let code = fault_of(&error).map_or("error", |code| code.name());
+            metrics.requests("other", code).inc();
+            connection.session.write_failure(&error);
+            socket.write(&mut connection.session).await?;
+            return socket.close().await;
+        }
+        let spare_capacity = connection.buffer.capacity() - connection.buffer.len();
+        let read = socket
+            .read(&mut connection.buffer, &mut connection.session)
+            .await?;
+        if read == 0 {
+            return Ok(());
+        }
+        connection.is_input_waiting = read == spare_capacity;
+        if connection.is_input_waiting {
+            connection.read_more(socket).await;
+        }
+        connection.session.received();
+        if connection.session.caching.tracking.is_some() {
+            Box::pin(caching::before_commands(&mut connection.session, socket)).await?;
+        }
+    }
+}
+
+impl Drop for Connection {
+    /// Counts the last commands, and ends subscriptions, monitoring and tracking, however the connection ended.
+    fn drop(&mut self) {
+        self.session.count_commands(None);
+        stop_listening(&mut self.session);
+    }
+}
+
+/// The socket and the mailbox of a connection.
+struct Socket {
+    stream: Box<dyn ClientStream>,
+    client: Arc<Client>,
+    counters: Arc<ThreadCounters>,
+    inbox: UnboundedReceiver<ClientMessage>,
+    timeouts: RespTimeouts,
+    /// Input that arrived while the connection was waiting.
+    input_buffer: InputBuffer,
+    /// Pushed messages that have not been sent yet.
+    messages: Vec<bytes::Bytes>,
+    /// Dropped once those messages are sent, or cannot be sent now.
+    receipts: Vec<mpsc::Sender<()>>,
+    /// The server is shutting down: close once no commands are pending.
+    shutting_down: bool,
+    /// Set by `CLIENT UNBLOCK`. The flag says whether to reply with an error.
+    unblock: Option<bool>,
+}
+
+fn killed() -> io::Error {
+    io::Error::new(io::ErrorKind::ConnectionAborted, "closed by the server")
+}
+
+fn disconnected() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::UnexpectedEof,
+        "the client left while its command waited",
+    )
+}
+
+/// The reply to a blocking command whose client sent more than can be read ahead.
+const OVERFLOW: &str = "ERR the requests behind this blocked command exceed limits.body_bytes or \
+                        limits.inflight_bytes; nothing was taken. Connect again, and wait for its reply before \
+                        sending that much";
+
+impl Socket {
+    /// Drains the mailbox. Call this on every poll, because a wakeup consumes the registered waker.
+    fn poll_mailbox(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        while let Poll::Ready(received) = self.inbox.poll_recv(cx) {
+            match received {
+                Some(ClientMessage::Message(message)) => self.messages.push(message),
+                Some(ClientMessage::Changed(changed)) => {
+                    self.client.dequeue_bytes(changed.size());
+                    let message = changed.message(self.client.proto(), self.client.is_subscribed());
+                    if let Some(message) = message {
+                        self.client.queue_bytes(message.len());
+                        self.messages.push(message.into());
+                    }
+                }
+                Some(ClientMessage::Receipt(receipt)) => self.receipts.push(receipt),
+                // This message only wakes the task, which then checks whether users have changed.
+                Some(ClientMessage::CheckLogin) => {}
+                Some(ClientMessage::Drain) => self.shutting_down = true,
+                Some(ClientMessage::Unblock(with_error)) => self.unblock = Some(with_error),
+                Some(ClientMessage::Close) | None => return Err(killed()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads input, and sends pushed messages while it waits. Returns 0 if the connection should close.
+    async fn read(&mut self, buffer: &mut Vec<u8>, session: &mut Session) -> io::Result<usize> {
+        let idle = self.timeouts.idle;
+        let mut timer = (!idle.is_zero()).then(|| Box::pin(tokio::time::sleep(idle)));
+        self.client.record_idle(true);
+        while session.check_login() {
+            let read = poll_fn(|cx| {
+                self.poll_mailbox(cx)?;
+                if !self.messages.is_empty() {
+                    return Poll::Ready(Ok(None));
+                }
+                self.receipts.clear();
+                if !self.input_buffer.is_empty() {
+                    let before = buffer.len();
+                    let spare_capacity = buffer.capacity() - before;
+                    self.input_buffer
+                        .take(spare_capacity, |bytes| buffer.extend_from_slice(bytes));
+                    return Poll::Ready(Ok(Some(buffer.len() - before)));
+                }
+                if let Poll::Ready(read) = pin!(self.stream.read_buf(buffer)).poll(cx) {
+                    return Poll::Ready(read.map(Some));
+                }
+                if self.shutting_down {
+                    return Poll::Ready(Ok(Some(0)));
+                }
+                if session.is_login_outdated() {
+                    return Poll::Ready(Ok(None));
+                }
+                match poll_timer(&mut timer, cx) {
+                    Poll::Ready(()) => Poll::Ready(Ok(Some(0))),
+                    Poll::Pending => Poll::Pending,
+                }
+            });
+            match read.await? {
+                Some(read) => {
+                    self.client.record_idle(false);
+                    self.counters.lock().traffic.input_bytes += read as u64;
+                    return Ok(read);
+                }
+                None => self.send_messages(session).await?,
+            }
+        }
+        Ok(0)
+    }
+
+    /// Fills the spare capacity of `buffer` with the input that has arrived.
+    fn read_waiting_input(&mut self, buffer: &mut Vec<u8>) {
+        let before = buffer.len();
+        let mut cx = Context::from_waker(std::task::Waker::noop());
+        while buffer.len() < buffer.capacity() {
+            if !self.input_buffer.is_empty() {
+                let spare_capacity = buffer.capacity() - buffer.len();
+                self.input_buffer
+                    .take(spare_capacity, |bytes| buffer.extend_from_slice(bytes));
+                continue;
+            }
+            // After the end of the input or an error, the commands so far run, and the next read or write fails.
+            let Poll::Ready(Ok(1..)) = pin!(self.stream.read_buf(buffer)).poll(&mut cx) else {
+                break;
+            };
+        }
+        self.counters.lock().traffic.input_bytes += (buffer.len() - before) as u64;
+    }
+
+    /// Writes all replies; messages that arrived meanwhile follow.
+    async fn write(&mut self, session: &mut Session) -> io::Result<()> {
+        let may_read_ahead = !session.is_unauthenticated();
+        let time_limit = self.timeouts.write;
+        // Only the length counts against the budget, so give back what earlier, longer replies have allocated.
+        let capacity = MAX_IDLE_BUFFER.max(2 * session.out.bytes.len());
+        session.out.bytes.shrink_to(capacity);
+        if !session.hold_replies() {
+            self.timeouts.write = time_limit.min(OVER_BUDGET_TIMEOUT);
+        }
+        self.write_bytes(&session.out.bytes, may_read_ahead).await?;
+        self.timeouts.write = time_limit;
+        session.out.bytes.clear();
+        session.release_replies();
+        self.send_messages(session).await
+    }
+
+    /// Writes the replies to earlier commands, whose writes are acknowledged, before a command waits for long.
+    async fn write_before_waiting(&mut self, session: &mut Session) -> io::Result<()> {
+        session.acked();
+        if session.caching.writes.any && session.shared.trackers.any() {
+            Box::pin(caching::after_writes(session, self)).await?;
+        }
+        self.write(session).await
+    }
+
+    async fn send_messages(&mut self, session: &mut Session) -> io::Result<()> {
+        while !self.messages.is_empty() {
+            let concatenated = std::mem::take(&mut self.messages).concat();
+            if session.check_login() {
+                let may_read_ahead = !session.is_unauthenticated();
+                self.write_bytes(&concatenated, may_read_ahead).await?;
+            }
+            self.client.dequeue_bytes(concatenated.len());
+        }
+        Ok(())
+    }
+
+    async fn write_bytes(&mut self, bytes: &[u8], may_read_ahead: bool) -> io::Result<()> {
+        let mut rest = bytes;
+        let mut timer = None;
+        let mut is_stuck = false;
+        loop {
+            let written = poll_fn(|cx| {
+                let stream = Pin::new(&mut self.stream);
+                let written = match rest {
+                    // TLS may still have buffered output.
+                    [] => stream.poll_flush(cx).map_ok(|()| 0),
+                    rest => stream.poll_write(cx, rest),
+                };
+                if let Poll::Ready(written) = written {
+                    return Poll::Ready(written);
+                }
+                self.poll_mailbox(cx)?;
+                self.receipts.clear();
+                loop {
+                    if is_stuck
+                        && may_read_ahead
+                        && let Poll::Ready(read) =
+                            self.input_buffer.poll_more(&mut *self.stream, cx)
+                    {
+                        read?;
+                        // The client is still sending, so restart the timeout.
+                        timer = None;
+                        continue;
+                    }
+                    let time_limit = if is_stuck {
+                        self.timeouts.write
+                    } else {
+                        BUFFER_INPUT_AFTER
+                    };
+                    timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(time_limit)));
+                    if poll_timer(&mut timer, cx).is_pending() {
+                        return Poll::Pending;
+                    }
+                    if is_stuck {
+                        return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+                    }
+                    timer = None;
+                    is_stuck = true;
+                }
+            });
+            match written.await? {
+                0 if rest.is_empty() => return Ok(()),
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => {
+                    self.counters.lock().traffic.output_bytes += written as u64;
+                    rest = &rest[written..];
+                }
+            }
+            timer = None;
+            is_stuck = false;
+        }
+    }
+
+    /// Waits for `time`. Fails if the client disconnects or is killed, or if its access is revoked.
+    async fn wait(&mut self, time: Duration, session: &mut Session) -> io::Result<()> {
+        let mut timer = Some(Box::pin(tokio::time::sleep(time)));
+        poll_fn(|cx| {
+            self.poll_mailbox(cx)?;
+            if !session.check_login() {
+                return Poll::Ready(Err(killed()));
+            }
+            if !session.is_unauthenticated()
+                && self.input_buffer.poll_peer(&mut *self.stream, cx) == Peer::Gone
+            {
+                return Poll::Ready(Err(disconnected()));
+            }
+            if self.shutting_down {
+                return Poll::Ready(Ok(()));
+            }
+            poll_timer(&mut timer, cx).map(Ok)
+        })
+        .await
+    }
+
+    /// Fails if the client has disconnected. If the input buffer is too full to detect that, refuses the blocking
+    /// command and closes the session.
+    async fn ensure_connected(&mut self, session: &mut Session) -> io::Result<()> {
+        let peer = poll_fn(
+            |cx| match self.input_buffer.poll_peer(&mut *self.stream, cx) {
+                Peer::Sending => Poll::Pending,
+                peer => Poll::Ready(peer),
+            },
+        );
+        match peer.await {
+            Peer::Gone => return Err(disconnected()),
+            Peer::Overflowing if !session.closing => {
+                session.out.error(OVERFLOW);
+                session.closing = true;
+                session.current.blocked = None;
+            }
+            Peer::Connected | Peer::Sending | Peer::Overflowing => {}
+        }
+        Ok(())
+    }
+
+    /// Shuts down the write half and briefly drains the input. Closing with unread input would reset the connection and
+    /// could discard the last reply.
+    async fn close(&mut self) -> io::Result<()> {
+        use tokio::io::AsyncWriteExt as _;
+        // A client whose invalidations are redirected here must learn that they no longer arrive.
+        self.inbox.close();
+        let drain_input = async {
+            self.stream.shutdown().await?;
+            let mut rest = [0; 1024];
+            while self.stream.read(&mut rest).await? > 0 {}
+            Ok(())
+        };
+        tokio::time::timeout(Duration::from_millis(500), drain_input)
+            .await
+            .unwrap_or(Ok(()))
+    }
+}
+
+/// Polls an optional timer. `None` never fires.
+fn poll_timer(timer: &mut Option<Pin<Box<Sleep>>>, cx: &mut Context<'_>) -> Poll<()> {
+    match timer {
+        Some(timer) => timer.as_mut().poll(cx),
+        None => Poll::Pending,
+    }
+}

@@ -1,0 +1,196 @@
+//! Waits for a connection's request to the executor.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use firn_service::Service;
+use firn_service::forwarding::Unblock;
+use firn_service::redis::CommandRequest;
+use tokio::time::timeout;
+
+use super::{Socket, caching};
+use crate::blocked::UnblockReason;
+use crate::pubsub::publish_all;
+use crate::session::Session;
+use firn_service::input_buffer::Peer;
+
+/// How long a blocked command may take to leave its queue after its client is gone. Then it is dropped, so that it
+/// consumes no element once a leader is available again.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Replaces `LEAVE_TIMEOUT` for a command that has not yet made its first attempt to get data.
+const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs the session's request, and hands it the result.
+pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
+    if session.is_publishing() {
+        // Earlier notifications go first.
+        session.acked();
+        let request = session.take_request();
+        let response = Box::pin(publish_all(&session.shared, &session.client, &request)).await;
+        session.complete(request, Ok(response));
+        return Ok(());
+    }
+    let request = session.take_request();
+    let service = session.service().clone();
+    let unblock = Unblock::default();
+    let outcome = {
+        let mut call = pin!(service.execute(&request, &unblock));
+        match poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx))).await {
+            Poll::Ready(outcome) => outcome,
+            Poll::Pending if session.current.blocked.is_some() => {
+                let blocked = session.current.blocked.as_ref();
+                let asks_to_wait = blocked.is_some_and(|blocked| blocked.asks_to_wait);
+                let since = session.start_clock();
+                let outcome = Box::pin(wait_blocked(session, socket, call, &unblock)).await?;
+                if asks_to_wait {
+                    session.exclude_wait(since);
+                }
+                outcome
+            }
+            Poll::Pending if may_take_long(&service, &request) => {
+                wait_while_connected(socket, call, &unblock).await
+            }
+            Poll::Pending => call.await,
+        }
+    };
+    if let Ok(response) = &outcome
+        && session.current.blocked.is_some()
+        && session.caching.tracking.is_some()
+    {
+        Box::pin(caching::after_blocking(session, socket, &request, response)).await?;
+    }
+    let is_pipeline = !session.is_waiting();
+    let has_more = session.complete(request, outcome);
+    if is_pipeline && !session.connection.watched.is_empty() {
+        Box::pin(session.record_created_watched_keys()).await;
+    }
+    if has_more {
+        // The pipeline took long, so give other connections a turn.
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}
+
+/// Whether a request may run slow scripts again and again, or queue for keys of other shards.
+fn may_take_long(service: &Service, request: &CommandRequest) -> bool {
+    service.store().is_sharded() || request.commands.scripts().next().is_some()
+}
+
+/// Waits for such a request, and makes it give up if its client has left.
+async fn wait_while_connected<T>(
+    socket: &mut Socket,
+    mut call: Pin<&mut impl Future<Output = T>>,
+    unblock: &Unblock,
+) -> T {
+    // A client that has only closed its sending side still expects a prompt reply.
+    if let Ok(outcome) = timeout(FIRST_TRY_TIMEOUT, call.as_mut()).await {
+        return outcome;
+    }
+    poll_fn(|cx| {
+        if !unblock.is_set() && socket.input_buffer.poll_peer(&mut *socket.stream, cx) == Peer::Gone
+        {
+            unblock.set();
+        }
+        call.as_mut().poll(cx)
+    })
+    .await
+}
+
+/// Waits for a blocking command, and ends its wait if the client or the server needs that.
+async fn wait_blocked<T>(
+    session: &mut Session,
+    socket: &mut Socket,
+    mut call: Pin<&mut impl Future<Output = T>>,
+    unblock: &Unblock,
+) -> io::Result<T> {
+    let core = session.shared.core.clone();
+    let mut has_waited = false;
+    if let Some(blocked) = &mut session.current.blocked {
+        has_waited = blocked.request.since_ms.is_some();
+        if blocked.blocked_guard.is_none() {
+            // Ignore a `CLIENT UNBLOCK` that arrived too late for the previous command.
+            socket.poll_mailbox(&mut Context::from_waker(std::task::Waker::noop()))?;
+            socket.unblock = None;
+            blocked.blocked_guard = Some(core.redis().count_blocked());
+            socket.client.record_blocked(true);
+        }
+    }
+    let wait = async {
+        // The replies to earlier commands must not wait for this one.
+        session.settle().await;
+        session.acked();
+        if !session.out.bytes.is_empty() {
+            socket.write_before_waiting(session).await?;
+        }
+        session.release_replies();
+        loop {
+            let ended = poll_fn(|cx| {
+                if let Some(is_gone) = must_end(session, socket, cx)? {
+                    return Poll::Ready(io::Result::Ok(Some((None, is_gone))));
+                }
+                socket.receipts.clear();
+                match call.as_mut().poll(cx) {
+                    Poll::Ready(outcome) => Poll::Ready(Ok(Some((Some(outcome), false)))),
+                    Poll::Pending if socket.messages.is_empty() => Poll::Pending,
+                    Poll::Pending => Poll::Ready(Ok(None)),
+                }
+            });
+            match ended.await? {
+                Some(ended) => break Ok(ended),
+                // Messages and invalidations do not wait for the command either.
+                None => socket.send_messages(session).await?,
+            }
+        }
+    };
+    let waited: io::Result<_> = wait.await;
+    unblock.set();
+    match waited {
+        Ok((Some(outcome), _)) => Ok(outcome),
+        Ok((None, false)) => Ok(call.await),
+        // A client that has only closed its sending side gets the data that was there when it sent the command.
+        Ok((None, true)) if !has_waited => timeout(FIRST_TRY_TIMEOUT, call)
+            .await
+            .map_err(|_| super::disconnected()),
+        gone => {
+            let _ = timeout(LEAVE_TIMEOUT, call).await;
+            Err(gone.err().unwrap_or_else(super::disconnected))
+        }
+    }
+}
+
+/// Returns `Some` if the wait must end, with `true` if the client has disconnected.
+fn must_end(
+    session: &mut Session,
+    socket: &mut Socket,
+    cx: &mut Context<'_>,
+) -> io::Result<Option<bool>> {
+    socket.poll_mailbox(cx)?;
+    let needs_check = session.have_users_changed() || session.closing;
+    let is_paused = session.shared.pause.is_on();
+    let Some(blocked) = &mut session.current.blocked else {
+        return Ok(Some(false));
+    };
+    match socket.unblock.take() {
+        Some(true) => blocked.unblock_reason = Some(UnblockReason::WithError),
+        Some(false) => blocked.unblock_reason = Some(UnblockReason::AsTimeout),
+        None if socket.shutting_down => drop(
+            blocked
+                .unblock_reason
+                .get_or_insert(UnblockReason::AsTimeout),
+        ),
+        None => {}
+    }
+    Ok(
+        match socket.input_buffer.poll_peer(&mut *socket.stream, cx) {
+            Peer::Gone => Some(true),
+            Peer::Overflowing => Some(false),
+            Peer::Connected | Peer::Sending => {
+                (needs_check || blocked.unblock_reason.is_some() || is_paused && blocked.writes)
+                    .then_some(false)
+            }
+        },
+    )
+}

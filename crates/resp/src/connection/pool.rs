@@ -1,0 +1,124 @@
+//! Runs a connection's commands on the blocking pool, and sends the replies that they stream from there.
+
+use std::io;
+
+use firn_service::redis::CommandList;
+use firn_service::redis::read_ahead::MAX_COMMANDS;
+use firn_service::redis::reply::{FLUSH_BYTES, ReplyStream};
+use tokio::sync::mpsc;
+
+use super::{Connection, Next, OUT_BYTES, Socket};
+use crate::parse::{Args, ParseStatus, Parser};
+use crate::session::{ReplyMode, Wait};
+
+// The connection must flush after a streamed reply, which forces that by leaving more than `FLUSH_BYTES` in the buffer.
+const _: () = assert!(OUT_BYTES <= FLUSH_BYTES);
+
+/// Requests behind this many bytes of input are not read ahead.
+const MAX_READ_AHEAD_BYTES: usize = 256 << 10;
+/// A command with a key, an element and one more argument.
+const MAX_ARGS_WITH_FEW_READS: usize = 4;
+
+/// Whether [`read_ahead`] would find little to read together: the current command is short, and no other follows it.
+pub(super) fn has_few_reads(connection: &Connection) -> bool {
+    let Connection { parser, buffer, .. } = connection;
+    parser.consumed() == buffer.len() && parser.args(buffer).len() <= MAX_ARGS_WITH_FEW_READS
+}
+
+/// Prefetches what the current command and those received after it will read. Blocks.
+fn read_ahead(connection: &Connection) {
+    let Connection {
+        session,
+        parser,
+        buffer,
+        ..
+    } = connection;
+    let mut commands = CommandList::default();
+    let mut add = |args: Args<'_>| {
+        if let Some(row) = session.table.find(args.get(0))
+            && session.table.rows[usize::from(row)].accepts_arity(args.len())
+        {
+            commands.push(row, args);
+        }
+    };
+    add(parser.args(buffer));
+    let rest = &buffer[parser.consumed()..];
+    let rest = &rest[..rest.len().min(MAX_READ_AHEAD_BYTES)];
+    let mut parser = Parser::new(session.shared.max_bulk, session.shared.max_request);
+    for _ in 1..MAX_COMMANDS {
+        if parser.next(rest) != Ok(ParseStatus::Request) {
+            break;
+        }
+        add(parser.args(rest));
+    }
+    let rows = commands.rows();
+    let commands: Vec<_> = rows
+        .map(|(row, args)| (&session.table.rows[usize::from(row)], args))
+        .collect();
+    session.read_ahead(commands.iter().copied());
+}
+
+/// Moves the connection to the blocking pool until it has to wait again. Only the first command may stream its reply. A
+/// later command that needs to stream requests another move to the pool.
+pub(super) async fn run(
+    mut connection: Box<Connection>,
+    socket: &mut Socket,
+    reason: Wait,
+) -> io::Result<(Box<Connection>, Next)> {
+    let (sink, mut parts) = mpsc::channel(1);
+    // Stream only if the first command is sure to reply, which `CLIENT REPLY` is not. Otherwise the next command's
+    // reply would be mistaken for the first.
+    let has_reply = connection.has_request
+        && connection.session.reply_mode == ReplyMode::On
+        && !connection
+            .parser
+            .args(&connection.buffer)
+            .get(0)
+            .eq_ignore_ascii_case(b"client");
+    let session = &mut connection.session;
+    let store = session.store().clone();
+    // A simulated pool has only the thread of its node, which cannot wait for the client.
+    let may_stream = has_reply && !store.parts.exec.is_stepped();
+    session.out.stream = may_stream.then(|| ReplyStream::new(sink, session.replies));
+    if session.is_acked() && session.plain_bytes().is_none() {
+        // Publish pending events now, so that subscribers do not wait while this client reads a streamed reply.
+        session.acked();
+    }
+    let work = move || {
+        connection.session.may_block = true;
+        // Do not count the thread switch as command time.
+        connection.session.start_clock();
+        let gate = connection.session.service().store().read_gate().clone();
+        let next = gate.scope(|| {
+            if reason == Wait::Disk {
+                read_ahead(&connection);
+            }
+            connection.run()
+        });
+        connection.session.may_block = false;
+        (connection, next)
+    };
+    if store.parts.exec.is_stepped() {
+        return store.pool().run(work).await.map_err(io::Error::other);
+    }
+    let mut pool_task = tokio::task::spawn_blocking(work);
+    let (mut connection, next) = loop {
+        tokio::select! {
+            biased;
+            // If the write fails, `parts` is dropped, and the command fails at its next part.
+            Some(part) = parts.recv() => socket.write_bytes(&part, true).await?,
+            done = &mut pool_task => break done.map_err(io::Error::other)?,
+        }
+    };
+    while let Ok(part) = parts.try_recv() {
+        socket.write_bytes(&part, true).await?;
+    }
+    let out = &mut connection.session.out;
+    if out.stream.take().is_none_or(|stream| stream.finish(out)) {
+        Ok((connection, next))
+    } else {
+        Err(io::Error::other(
+            "a command failed after a part of its reply was sent",
+        ))
+    }
+}

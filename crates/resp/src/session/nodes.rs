@@ -1,0 +1,149 @@
+//! A connection's exchanges with the other nodes of the cluster.
+//!
+//! A handler asks with [`Session::ask_nodes`] and is called again once the answers are there. Consecutive `PUBLISH`
+//! commands instead form a pipeline, so that they share one round trip. So do those of a transaction.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_service::message::Message;
+
+use super::{Session, command_error};
+use crate::auth::may_use;
+use crate::command::{Command, CommandHandler};
+use crate::parse::Args;
+use crate::relay::Answers;
+use crate::relay::wire::{self, Item, Messages};
+use crate::wait::{SessionResult, SessionWait, Stop, WaitResult};
+
+/// How long a silent node delays a `SCAN` that has come with the cursor of another node.
+const CURSOR_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn is_publish(command: &Command) -> bool {
+    matches!(command.name, "publish" | "spublish")
+}
+
+/// The message in the arguments of `PUBLISH` or `SPUBLISH`.
+pub(crate) fn message_of(args: Args<'_>) -> Message<'_> {
+    Message {
+        channel: args.get(1),
+        text: args.get(2),
+        is_sharded: args.get(0).eq_ignore_ascii_case(b"spublish"),
+    }
+}
+
+impl Session {
+    /// Sends an item to the other nodes. Returns the wait that the handler must return as an error.
+    pub(crate) fn ask_nodes(&self, item: Item, limit: Option<Duration>) -> Stop {
+        let relay = self.shared.data().relay.as_ref();
+        let answers = relay.map(|relay| relay.send(item));
+        let answers = answers.unwrap_or_default();
+        SessionWait::Nodes { answers, limit }.into()
+    }
+
+    /// Takes the answers to the current command's question, if it has asked one.
+    pub(crate) fn take_answers(&mut self) -> Option<Vec<Bytes>> {
+        match self.current.wait_result.take() {
+            Some(WaitResult::Nodes(answers)) => Some(answers),
+            _ => None,
+        }
+    }
+
+    /// The answers of the other nodes, of which a standalone server has none. The first call asks them and waits.
+    pub(crate) fn answers_to(
+        &mut self,
+        item: impl FnOnce() -> Item,
+        limit: Option<Duration>,
+    ) -> Result<Vec<Bytes>, Stop> {
+        match self.take_answers() {
+            None if self.shared.data().relay.is_some() => Err(self.ask_nodes(item(), limit)),
+            answers => Ok(answers.unwrap_or_default()),
+        }
+    }
+
+    /// Waits for the answers to the current command's question.
+    pub(crate) async fn wait_for_answers(&mut self, answers: Answers, limit: Option<Duration>) {
+        let answers = answers.collect(limit).await;
+        // The question may have come from `CONFIG SET notify-keyspace-events`.
+        if limit.is_none() {
+            self.shared.notifications.wait_for_collection().await;
+        }
+        self.current.wait_result = Some(WaitResult::Nodes(answers));
+    }
+
+    /// Fetches the cursor of a `SCAN` if another node has issued it. A cluster client changes its node whenever it
+    /// refreshes its slot map, because each node names itself as the master.
+    pub(super) fn fetch_cursor(&mut self, args: Args<'_>) -> SessionResult {
+        let cursor = str::from_utf8(args.get(1)).ok();
+        let cursor = cursor.and_then(|text| text.parse().ok()).unwrap_or(0);
+        if cursor == 0 || self.shared.core.redis().cursors().get(cursor).is_some() {
+            return Ok(());
+        }
+        let answers = self.answers_to(|| Item::cursor(cursor), Some(CURSOR_TIMEOUT))?;
+        let mut answers = answers.iter();
+        let after = answers.find_map(|answer| wire::decode_names(answer)?.pop());
+        let after = after.ok_or(command_error("ERR invalid cursor"))?;
+        self.shared.core.redis().cursors().adopt(cursor, after);
+        Ok(())
+    }
+
+    /// Starts a pipeline of `PUBLISH` commands with the current one.
+    pub(crate) fn start_publishing(&mut self, args: Args<'_>) {
+        if let Some(row) = self.table.find(args.get(0)) {
+            self.pipeline.push(row, args);
+        }
+    }
+
+    /// Whether the pipeline has `PUBLISH` commands. It then has no others.
+    pub(crate) fn is_publishing(&self) -> bool {
+        let first = self.pipeline.rows().next();
+        first.is_some_and(|(row, _)| is_publish(&self.table.rows[usize::from(row)]))
+    }
+
+    /// Prepares a connection or server command of a committed transaction. `rest` is that command and all later ones.
+    ///
+    /// A `PUBLISH` sends its message to the other nodes together with those that follow it, up to the next connection
+    /// or server command of another kind. `receivers` has the other nodes' counts for the messages sent ahead.
+    pub(crate) fn relay_queued<'a>(
+        &mut self,
+        command: &Command,
+        rest: impl Iterator<Item = (u16, Args<'a>)>,
+        receivers: &mut VecDeque<usize>,
+    ) -> SessionResult {
+        if self.shared.relay.is_none() || !is_publish(command) {
+            return Ok(());
+        }
+        if receivers.is_empty() {
+            // The transaction's notifications go first.
+            self.need_acked()?;
+            self.acked();
+            let mut messages = Messages::default();
+            for (row, args) in rest {
+                let command = &self.table.rows[usize::from(row)];
+                if self.may_publish(command, args) && self.may_run(row) {
+                    messages.push(message_of(args));
+                    receivers.push_back(0);
+                } else if !matches!(command.run, CommandHandler::Data(_)) {
+                    break;
+                }
+            }
+            if !messages.is_empty() {
+                return Err(self.ask_nodes(messages.into(), None));
+            }
+        }
+        if let Some(answers) = self.take_answers() {
+            wire::add_counts(receivers.make_contiguous(), &answers);
+        }
+        self.multi.remote_receivers = receivers.pop_front().unwrap_or(0);
+        Ok(())
+    }
+
+    /// Whether a command publishes a message that the client may send.
+    pub(super) fn may_publish(&self, command: &Command, args: Args<'_>) -> bool {
+        is_publish(command)
+            && command.accepts_arity(args.len())
+            && !self.shared.is_reserved(message_of(args))
+            && may_use(self.service().caller(), args.get(1), false)
+    }
+}

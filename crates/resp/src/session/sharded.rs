@@ -1,0 +1,72 @@
+//! What a connection does differently in a sharded store.
+//!
+//! A read of keys that this node's shard owns runs on the connection, as without shards. Every other read joins the
+//! pipeline, which the service routes like the commands that write.
+
+use firn_service::redis::Watched;
+use firn_service::redis::spec::ExecMode;
+
+use super::{CommandError, Session};
+use crate::command::CommandHandler;
+use crate::parse::Args;
+use crate::wait::{SessionWait, Stop, WaitResult};
+
+impl Session {
+    /// Prepares a read on a cluster node. Returns `false` if the command has joined the pipeline instead.
+    #[inline]
+    pub(super) fn prepare_read(&mut self, row: u16, args: Args<'_>) -> Result<bool, CommandError> {
+        let command = &self.table.rows[usize::from(row)];
+        if command.name == "watch" {
+            return Ok(true);
+        }
+        // A lagging node learns during the barrier that the store is sharded, and is then called again.
+        self.load_fence();
+        if self.service().store().is_sharded() && matches!(command.run, CommandHandler::Data(_)) {
+            // Another shard's keys need no barrier here. `Context::run` checks the keys again.
+            let is_routed = match command.exec_mode {
+                ExecMode::BlockingPool => command.group != "scripting",
+                _ => {
+                    !self.consistency.has_read_barrier
+                        && self.check_declared_keys(command, args).is_err()
+                }
+            };
+            if is_routed && !command.flags.blocks {
+                self.pipeline.push(row, args);
+                return Ok(false);
+            }
+        }
+        self.require_barrier().map(|()| true)
+    }
+
+    /// Records a write whose log index is unknown or belongs to another shard.
+    pub(super) fn record_unindexed_write(&mut self) {
+        self.consistency.has_unindexed_write = true;
+        self.consistency.has_read_barrier = false;
+    }
+
+    /// The versions that `WATCH` must note. `None`: the store is not sharded, and this node may read them.
+    pub(crate) fn versions_in_shards(
+        &mut self,
+        keys: Args<'_>,
+    ) -> Result<Option<Vec<Watched>>, Stop> {
+        if !self.service().store().is_sharded() {
+            self.require_barrier()?;
+            return Ok(None);
+        }
+        if let Some(WaitResult::Versions(versions)) = self.current.wait_result.take() {
+            return Ok(Some(versions?));
+        }
+        let keys = keys.iter().map(<[u8]>::to_vec).collect();
+        Err(SessionWait::Versions(keys).into())
+    }
+
+    /// Gets the versions that [`Session::versions_in_shards`] waits for.
+    pub(crate) async fn ask_for_versions(&mut self, keys: Vec<Vec<u8>>) {
+        let service = self.service().clone();
+        let ns = self.ns.clone();
+        let versions = service.coordinator().watch_over_shards(&ns, keys).await;
+        // The transaction must not see an older state than these versions.
+        self.consistency.has_read_barrier = false;
+        self.current.wait_result = Some(WaitResult::Versions(versions));
+    }
+}

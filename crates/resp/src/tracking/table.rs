@@ -1,0 +1,545 @@
+//! The tracking table: which clients have read which keys, and where their invalidations go.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use firn_service::redis::recent_writes::RecentWrites;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::clients::{Client, ClientMessage};
+use crate::invalidation::{Invalidation, InvalidationKind};
+use crate::tracking::options::TrackingOptions;
+use crate::tracking::prefixes::Prefixes;
+use crate::tracking::progress::Progress;
+
+/// The default of `tracking-table-max-keys`. Adding a key to a full table invalidates an arbitrary one.
+const DEFAULT_MAX_KEYS: usize = 1_000_000;
+/// A lower limit invalidates each key with a message of its own, but uses at most this many, to spare the mailboxes.
+const MAX_EVICTION_MESSAGES: usize = 1_000;
+/// From this many readers of a key on, departed readers are pruned whenever their number reaches a power of two.
+const PRUNE_THRESHOLD: usize = 8;
+
+/// A key in a database.
+pub(crate) type Key = (usize, Vec<u8>);
+
+/// The version of a key that a reader has cached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReadState {
+    /// The read is in progress. Holds the version of the newest change since it began.
+    Reading(u64),
+    /// The reader has at least this version.
+    Version(u64),
+}
+
+/// A tracked key.
+#[derive(Debug, Default)]
+struct TrackedKey {
+    /// The client ID and the cached version of each reader.
+    readers: Vec<(u64, ReadState)>,
+    expires_at_ms: Option<u64>,
+}
+
+/// A client with tracking enabled.
+#[derive(Debug)]
+pub(super) struct Tracker {
+    pub(super) client: Arc<Client>,
+    /// The receiver of the invalidations: the client itself, or its redirect target.
+    pub(super) target: Arc<Client>,
+    pub(super) opts: TrackingOptions,
+    pub(super) recent_writes: Option<Arc<RecentWrites>>,
+}
+
+impl Tracker {
+    /// Returns the client that was sent the message.
+    fn send_invalidations(&self, kind: InvalidationKind) -> Arc<Client> {
+        let is_redirected = self.opts.redirect.is_some();
+        let (target, kind) = if is_redirected && self.target.is_gone() {
+            (
+                &self.client,
+                InvalidationKind::RedirectBroken(self.target.id),
+            )
+        } else {
+            (&self.target, kind)
+        };
+        let changed = Invalidation {
+            kind,
+            recent_writes: self.recent_writes.clone(),
+            is_redirected,
+        };
+        let size = changed.size();
+        target.push(ClientMessage::Changed(changed), size);
+        Arc::clone(target)
+    }
+}
+
+/// Pending invalidations: the changed keys and their versions, by client ID and `BCAST` prefix. Each entry becomes one
+/// message.
+type Invalidations = BTreeMap<(u64, Vec<u8>), Vec<(Vec<u8>, u64)>>;
+
+#[derive(Debug, Default)]
+struct State {
+    trackers: BTreeMap<u64, Tracker>,
+    prefixes: Prefixes,
+    keys: HashMap<Key, TrackedKey>,
+    /// The number of readers, summed over `keys`.
+    reader_count: usize,
+    expiries: BTreeSet<(u64, Key)>,
+    /// The version from which the changefeed is followed, or `None` if it is not followed.
+    from: Option<u64>,
+    /// The maximum number of keys, once `CONFIG SET` has changed it.
+    max_keys: Option<usize>,
+}
+
+/// All tracking clients and the keys that they have read.
+#[derive(Debug, Default)]
+pub struct Trackers {
+    state: Mutex<State>,
+    has_clients: AtomicBool,
+    has_prefixes: AtomicBool,
+    /// How far the changefeed has been followed.
+    pub(crate) progress: Progress,
+    /// Notified when a client enables tracking.
+    pub(super) tracking_enabled: Notify,
+}
+
+impl State {
+    fn forget_keys(&mut self) {
+        self.keys = HashMap::new();
+        self.reader_count = 0;
+        self.expiries = BTreeSet::new();
+    }
+
+    /// Invalidates a changed key for the readers that have an older version.
+    fn change(&mut self, (key, version): (&Key, u64), invalidated: &mut Invalidations) {
+        if let Some(tracked) = self.keys.get_mut(key) {
+            self.reader_count -= tracked.readers.len();
+            tracked.readers.retain_mut(|(reader, seen)| {
+                let is_old = match seen {
+                    // The read in progress may still see this change, so `finish_read` decides.
+                    ReadState::Reading(newest) if version < u64::MAX => {
+                        *newest = version;
+                        return self.trackers.contains_key(reader);
+                    }
+                    ReadState::Reading(_) => true,
+                    ReadState::Version(seen) => *seen < version,
+                };
+                if is_old {
+                    invalidated
+                        .entry((*reader, Vec::new()))
+                        .or_default()
+                        .push((key.1.clone(), version));
+                }
+                !is_old
+            });
+            self.reader_count += tracked.readers.len();
+            if tracked.readers.is_empty()
+                && let Some(tracked) = self.keys.remove(key)
+                && let Some(at) = tracked.expires_at_ms
+            {
+                self.expiries.remove(&(at, key.clone()));
+            }
+        }
+    }
+
+    fn change_prefix(&self, (db, key): &Key, version: u64, invalidated: &mut Invalidations) {
+        let is_hidden = |tracker: &Tracker| tracker.opts.hidden_databases.contains(db);
+        for (id, prefix) in self.prefixes.matches(key) {
+            if self.trackers.get(&id).is_some_and(is_hidden) {
+                continue;
+            }
+            invalidated
+                .entry((id, prefix.to_vec()))
+                .or_default()
+                .push((key.clone(), version));
+        }
+    }
+
+    fn remove_tracker(&mut self, id: u64) {
+        if let Some(tracker) = self.trackers.remove(&id) {
+            for prefix in tracker.opts.prefixes() {
+                self.prefixes.remove(prefix, id);
+            }
+        }
+    }
+
+    /// Adds a client, or replaces its options.
+    fn add_tracker(&mut self, tracker: Tracker) {
+        let id = tracker.client.id;
+        self.remove_tracker(id);
+        for prefix in tracker.opts.prefixes() {
+            self.prefixes.insert(prefix, id);
+        }
+        self.trackers.insert(id, tracker);
+    }
+}
+
+impl Trackers {
+    /// Whether any client is tracking.
+    #[inline]
+    pub(crate) fn any(&self) -> bool {
+        self.has_clients.load(Ordering::SeqCst)
+    }
+
+    /// Whether a change of one of these keys would cause an invalidation.
+    pub(crate) fn concern(&self, keys: &[Key]) -> bool {
+        let state = &*self.state.lock();
+        let has_prefix = |key: &Key| state.prefixes.matches(&key.1).next().is_some();
+        keys.iter()
+            .any(|key| has_prefix(key) || state.keys.contains_key(key))
+    }
+
+    /// Whether a version of a key is registered for a client.
+    pub(crate) fn is_tracked(&self, (db, key): (usize, &[u8]), reader: u64) -> bool {
+        let state = self.state.lock();
+        let readers = state.keys.get(&(db, key.to_vec())).map(|key| &key.readers);
+        readers
+            .into_iter()
+            .flatten()
+            .any(|(id, seen)| *id == reader && matches!(seen, ReadState::Version(_)))
+    }
+
+    /// Whether any client is in `BCAST` mode.
+    pub(crate) fn has_prefixes(&self) -> bool {
+        self.has_prefixes.load(Ordering::Relaxed)
+    }
+
+    /// The number of tracking clients.
+    pub(crate) fn client_count(&self) -> usize {
+        self.state.lock().trackers.len()
+    }
+
+    /// The number of tracked keys.
+    pub(crate) fn key_count(&self) -> usize {
+        self.state.lock().keys.len()
+    }
+
+    /// The number of readers, summed over the tracked keys.
+    pub(crate) fn reader_count(&self) -> usize {
+        self.state.lock().reader_count
+    }
+
+    /// The number of distinct prefixes of `BCAST` clients.
+    pub(crate) fn prefix_count(&self) -> usize {
+        self.state.lock().prefixes.len()
+    }
+
+    /// Limits the number of tracked keys, and invalidates those beyond the limit. 0 removes the limit.
+    pub(crate) fn set_max_keys(&self, max: u64) {
+        let max = match usize::try_from(max) {
+            Ok(max @ 1..) => max,
+            _ => usize::MAX,
+        };
+        let state = &mut *self.state.lock();
+        state.max_keys = Some(max);
+        let excess = state.keys.len().saturating_sub(max);
+        let evicted: Vec<_> = state.keys.keys().take(excess).cloned().collect();
+        for keys in evicted.chunks(excess.div_ceil(MAX_EVICTION_MESSAGES).max(1)) {
+            let mut invalidated = Invalidations::new();
+            for key in keys {
+                state.change((key, u64::MAX), &mut invalidated);
+            }
+            send_invalidations(state, invalidated);
+        }
+    }
+
+    fn update_flags(&self, state: &State) {
+        self.has_prefixes
+            .store(!state.prefixes.is_empty(), Ordering::Relaxed);
+        self.has_clients
+            .store(!state.trackers.is_empty(), Ordering::SeqCst);
+    }
+
+    /// Registers a tracking client. `version` is the store's newest version.
+    pub(super) fn join(&self, tracker: Tracker, version: u64) {
+        let state = &mut *self.state.lock();
+        if state.trackers.is_empty() {
+            self.progress.restart(version);
+            // The changefeed may still be followed for clients that have left. Their changes concern nobody.
+            state.from = None;
+        }
+        state.add_tracker(tracker);
+        state.from.get_or_insert(version + 1);
+        self.update_flags(state);
+        self.tracking_enabled.notify_one();
+    }
+
+    /// Unregisters a client. Its keys are removed when they change, or when the last client leaves.
+    pub(crate) fn leave(&self, id: u64) {
+        let state = &mut *self.state.lock();
+        state.remove_tracker(id);
+        self.update_flags(state);
+        if state.trackers.is_empty() {
+            self.progress.advance(u64::MAX);
+            self.progress.end_rounds();
+            state.forget_keys();
+        }
+    }
+
+    /// The version from which to follow the changefeed, or `None` if no client is tracking.
+    pub(super) fn from(&self) -> Option<u64> {
+        let state = &mut *self.state.lock();
+        if state.trackers.is_empty() {
+            state.from = None;
+        }
+        state.from
+    }
+
+    /// Registers a key that a client is about to read. Returns `false` if its version is already registered.
+    pub(crate) fn track_read(&self, db: usize, key: &[u8], reader: u64) -> bool {
+        let state = &mut *self.state.lock();
+        let key = (db, key.to_vec());
+        let mut invalidated = Invalidations::new();
+        if state.keys.len() >= state.max_keys.unwrap_or(DEFAULT_MAX_KEYS)
+            && !state.keys.contains_key(&key)
+            && let Some(other) = state.keys.keys().next().cloned()
+        {
+            state.change((&other, u64::MAX), &mut invalidated);
+        }
+        let readers = &mut state.keys.entry(key).or_default().readers;
+        // A reader whose earlier read was denied is still `Reading`, and must read again.
+        let existing = readers.iter().find(|(id, _)| *id == reader);
+        let is_new = !matches!(existing, Some((_, ReadState::Version(_))));
+        if existing.is_none() {
+            state.reader_count -= readers.len();
+            if readers.len() >= PRUNE_THRESHOLD && readers.len().is_power_of_two() {
+                readers.retain(|(id, _)| state.trackers.contains_key(id));
+            }
+            readers.push((reader, ReadState::Reading(0)));
+            state.reader_count += readers.len();
+        }
+        send_invalidations(state, invalidated);
+        is_new
+    }
+
+    /// Records the version and expiry that a reader found after `track_read`. Returns `false` if the key has changed
+    /// since, so that the caller must read it again. If `is_last`, sends an invalidation instead.
+    pub(crate) fn finish_read(
+        &self,
+        (db, key): (usize, &[u8]),
+        reader: u64,
+        (version, expires_at_ms): (u64, Option<u64>),
+        is_last: bool,
+    ) -> bool {
+        let state = &mut *self.state.lock();
+        let key = (db, key.to_vec());
+        let Some(tracked) = state.keys.get_mut(&key) else {
+            return false;
+        };
+        let Some((_, seen)) = tracked.readers.iter_mut().find(|(id, _)| *id == reader) else {
+            return false;
+        };
+        let newest = match seen {
+            ReadState::Reading(newest) => *newest,
+            ReadState::Version(_) => 0,
+        };
+        if newest > version && !is_last {
+            *seen = ReadState::Reading(0);
+            return false;
+        }
+        *seen = ReadState::Version(version);
+        if newest > version {
+            let mut invalidated = Invalidations::new();
+            state.change((&key, newest), &mut invalidated);
+            send_invalidations(state, invalidated);
+            return true;
+        }
+        let old = std::mem::replace(&mut tracked.expires_at_ms, expires_at_ms);
+        if old != expires_at_ms {
+            if let Some(at) = old {
+                state.expiries.remove(&(at, key.clone()));
+            }
+            if let Some(at) = expires_at_ms {
+                state.expiries.insert((at, key));
+            }
+        }
+        true
+    }
+
+    /// Invalidates one key for one reader, or else its whole cache.
+    pub(crate) fn invalidate_for(&self, reader: u64, key: Option<Key>) {
+        let state = &mut *self.state.lock();
+        if let Some(tracked) = key.as_ref().and_then(|key| state.keys.get_mut(key)) {
+            state.reader_count -= tracked.readers.len();
+            tracked.readers.retain(|(id, _)| *id != reader);
+            state.reader_count += tracked.readers.len();
+        }
+        if let Some(tracker) = state.trackers.get(&reader) {
+            let one = |(_, key)| InvalidationKind::Keys(vec![(key, u64::MAX)]);
+            tracker.send_invalidations(key.map_or(InvalidationKind::All, one));
+        }
+    }
+
+    /// Sends invalidations for changed keys and for keys that have expired. Returns their receivers.
+    pub(super) fn changed(&self, keys: &[(Key, u64)], now_ms: u64) -> Vec<Arc<Client>> {
+        let state = &mut *self.state.lock();
+        let mut invalidated = Invalidations::new();
+        for (key, version) in keys {
+            state.change((key, *version), &mut invalidated);
+            state.change_prefix(key, *version, &mut invalidated);
+        }
+        while state.expiries.first().is_some_and(|(at, _)| *at <= now_ms) {
+            let Some((at, key)) = state.expiries.pop_first() else {
+                break;
+            };
+            // The key may have a different expiry by now.
+            let expires = state
+                .keys
+                .get(&key)
+                .and_then(|tracked| tracked.expires_at_ms);
+            if expires == Some(at) {
+                state.change((&key, u64::MAX), &mut invalidated);
+            }
+        }
+        send_invalidations(state, invalidated)
+    }
+
+    /// The earliest expiry of a tracked key, in Unix milliseconds.
+    pub(super) fn first_expiry_ms(&self) -> Option<u64> {
+        self.state.lock().expiries.first().map(|(at_ms, _)| *at_ms)
+    }
+
+    /// Sends invalidations for an expired key to `BCAST` clients.
+    pub(crate) fn expired(&self, key: &Key) {
+        let state = &*self.state.lock();
+        let mut invalidated = Invalidations::new();
+        state.change_prefix(key, u64::MAX, &mut invalidated);
+        send_invalidations(state, invalidated);
+    }
+
+    /// Invalidates every client's whole cache. If `version` is set, the changefeed restarts there. Returns the
+    /// receivers.
+    pub(super) fn invalidate_all(&self, version: Option<u64>) -> Vec<Arc<Client>> {
+        let state = &mut *self.state.lock();
+        state.forget_keys();
+        if version.is_some() {
+            state.from = version;
+        }
+        let send = |tracker: &Tracker| tracker.send_invalidations(InvalidationKind::All);
+        state.trackers.values().map(send).collect()
+    }
+}
+
+fn send_invalidations(state: &State, invalidated: Invalidations) -> Vec<Arc<Client>> {
+    let send = |((id, _), keys): ((u64, _), _)| {
+        // A client that has left may still be listed as a reader.
+        let tracker = state.trackers.get(&id)?;
+        Some(tracker.send_invalidations(InvalidationKind::Keys(keys)))
+    };
+    invalidated.into_iter().filter_map(send).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+    use super::*;
+    use crate::tracking::options::TrackingMode;
+
+    fn tracker(id: u64, keys: TrackingMode) -> (Tracker, UnboundedReceiver<ClientMessage>) {
+        let (mailbox, inbox) = unbounded_channel();
+        let client = Client::new(id, Default::default(), None, Duration::ZERO, mailbox);
+        let client = Arc::new(client);
+        let opts = TrackingOptions {
+            keys,
+            ..TrackingOptions::default()
+        };
+        let target = Arc::clone(&client);
+        let recent_writes = None;
+        (
+            Tracker {
+                client,
+                target,
+                opts,
+                recent_writes,
+            },
+            inbox,
+        )
+    }
+
+    fn invalidated(inbox: &mut UnboundedReceiver<ClientMessage>) -> Vec<String> {
+        let mut invalidated = Vec::new();
+        while let Ok(ClientMessage::Changed(changed)) = inbox.try_recv() {
+            match changed.kind {
+                InvalidationKind::Keys(keys) => {
+                    let names = keys.iter().map(|(key, _)| String::from_utf8_lossy(key));
+                    invalidated.extend(names.map(String::from));
+                }
+                _ => invalidated.push("*".into()),
+            }
+        }
+        invalidated
+    }
+
+    #[test]
+    fn each_reader_gets_one_invalidation_for_unseen_changes() {
+        let trackers = Trackers::default();
+        let (one, mut inbox_one) = tracker(1, TrackingMode::Read);
+        let (two, mut inbox_two) = tracker(2, TrackingMode::Read);
+        let (three, mut inbox_three) = tracker(3, TrackingMode::Broadcast(vec![b"a".to_vec()]));
+        for tracker in [one, two, three] {
+            trackers.join(tracker, 9);
+        }
+        assert_eq!(trackers.from(), Some(10));
+        assert!(trackers.has_prefixes());
+        for (reader, version) in [(1, 10), (2, 12)] {
+            // A reader whose first read was denied must read again.
+            assert!(trackers.track_read(0, b"a", reader));
+            assert!(trackers.track_read(0, b"a", reader));
+            assert!(trackers.finish_read((0, b"a"), reader, (version, None), false));
+            assert!(!trackers.track_read(0, b"a", reader));
+        }
+        let change = |db, name: &str, version| ((db, name.as_bytes().to_vec()), version);
+        trackers.changed(
+            &[change(0, "a", 12), change(1, "a", 13), change(0, "b", 14)],
+            0,
+        );
+        assert_eq!(invalidated(&mut inbox_one), ["a"]);
+        assert_eq!(invalidated(&mut inbox_two), [""; 0]);
+        assert_eq!(invalidated(&mut inbox_three), ["a", "a"]);
+        trackers.changed(&[change(0, "a", 15), change(0, "a", 16)], 0);
+        assert_eq!(
+            invalidated(&mut inbox_one),
+            [""; 0],
+            "the client has not read the key again"
+        );
+        assert_eq!(invalidated(&mut inbox_two), ["a"]);
+        // A change between `track_read` and `finish_read` is either seen by the read or causes a retry.
+        assert!(trackers.track_read(0, b"a", 1));
+        trackers.changed(&[change(0, "a", 17)], 0);
+        assert!(!trackers.finish_read((0, b"a"), 1, (16, None), false));
+        trackers.changed(&[change(0, "a", 18)], 0);
+        assert!(trackers.finish_read((0, b"a"), 1, (18, None), false));
+        assert_eq!(invalidated(&mut inbox_one), [""; 0]);
+        assert!(trackers.track_read(0, b"b", 1));
+        trackers.changed(&[change(0, "b", 19)], 0);
+        assert!(trackers.finish_read((0, b"b"), 1, (14, None), true));
+        assert_eq!(invalidated(&mut inbox_one), ["b"]);
+    }
+
+    #[test]
+    fn expired_keys_are_invalidated_unless_their_expiry_changed() {
+        let trackers = Trackers::default();
+        let (one, mut received) = tracker(1, TrackingMode::Read);
+        trackers.join(one, 0);
+        for (key, at) in [(b"a", 10), (b"b", 20)] {
+            trackers.track_read(0, key, 1);
+            trackers.finish_read((0, key), 1, (1, Some(at)), false);
+        }
+        trackers.changed(&[((0, b"a".to_vec()), 2)], 5);
+        assert_eq!(invalidated(&mut received), ["a"]);
+        trackers.track_read(0, b"a", 1);
+        trackers.finish_read((0, b"a"), 1, (2, Some(30)), false);
+        trackers.changed(&[], 20);
+        assert_eq!(invalidated(&mut received), ["b"]);
+        trackers.invalidate_all(Some(50));
+        trackers.changed(&[], 100);
+        assert_eq!(invalidated(&mut received), ["*"]);
+        assert_eq!(trackers.from(), Some(50));
+        trackers.leave(1);
+        assert_eq!(trackers.from(), None);
+    }
+}
