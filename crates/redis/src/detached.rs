@@ -29,6 +29,8 @@ pub struct Coordinated {
     pub request: Arc<CommandRequest>,
     /// The start of its random numbers, which is the same in each attempt.
     pub seed: u64,
+    /// Whether it may run only if the request before it in the attempt has run.
+    pub is_ordered: bool,
 }
 
 /// How an attempt has ended.
@@ -71,7 +73,11 @@ impl Unvalidated {
 }
 
 /// Runs jobs one after the other on one write set. Blocks.
-fn run_jobs(jobs: impl ExactSizeIterator<Item = Box<CommandJob>>, is_slow: bool) -> Attempted {
+fn run_jobs(
+    jobs: impl ExactSizeIterator<Item = Box<CommandJob>>,
+    is_slow: bool,
+    is_ordered: bool,
+) -> Attempted {
     let mut txn = Txn::default();
     txn.may_block = true;
     txn.is_latched = !is_slow;
@@ -80,7 +86,8 @@ fn run_jobs(jobs: impl ExactSizeIterator<Item = Box<CommandJob>>, is_slow: bool)
     for mut job in jobs {
         let is_full = txn.batch.encoded_len().max(txn.result_bytes) >= MAX_BYTES
             || txn.batch.conditions().len() >= MAX_CONDITIONS;
-        if is_full {
+        let would_overtake = is_ordered && matches!(results.last(), Some(None));
+        if is_full || would_overtake {
             results.push(None);
             continue;
         }
@@ -120,7 +127,8 @@ impl Redis {
             }
             jobs.push(job);
         }
-        let run = move || run_jobs(jobs.into_iter(), is_slow);
+        let is_ordered = requests.iter().any(|request| request.is_ordered);
+        let run = move || run_jobs(jobs.into_iter(), is_slow, is_ordered);
         let run = self.store.pool().run(run);
         tokio::select! {
             biased;

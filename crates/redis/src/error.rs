@@ -182,6 +182,11 @@ impl CommandError {
         }
     }
 
+    /// Whether the command may have been applied. Such an error must not become a reply.
+    pub fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Self::Failed(error) if error.code == Code::OutcomeUnknown)
+    }
+
     /// Whether a shard refused the command, so that it has changed nothing.
     pub fn is_fenced(&self) -> bool {
         match self {

@@ -47,8 +47,8 @@ const PROBE_INTERVAL: usize = 16;
 /// The outcome of the job's last run, apart from the replies in its context.
 #[derive(Debug, Default)]
 struct Run {
-    /// The number of steps that have a result.
-    steps: usize,
+    /// The index of the command with which the next step begins.
+    next: usize,
     ends: Vec<usize>,
     durations: Vec<Duration>,
     /// The positions of the job's writes in the attempt's batch.
@@ -204,7 +204,7 @@ impl CommandJob {
     /// Prepares the CPU caches for the next commands of a pipeline.
     fn warm_up(&self) {
         let commands = &self.request.commands;
-        let next = self.run.steps..commands.len().min(self.run.steps + prefetch::MAX_KEYS);
+        let next = self.run.next..commands.len().min(self.run.next + prefetch::MAX_KEYS);
         if next.len() >= prefetch::MIN_KEYS {
             let first_key = |at| {
                 let (command, args) = commands.get(at);
@@ -262,14 +262,20 @@ impl CommandJob {
                 Ok(())
             }
         };
-        if request.form == Form::Transaction {
-            return context.run_step(|context| {
-                request.commands.run_all(context, ends)?;
+        let start = self.run.next;
+        let (command, args) = request.commands.get(start);
+        let (Some(command), Form::Single | Form::Pipeline) = (command, request.form) else {
+            let end = match request.form {
+                // The last marker gets its reply in `record`.
+                Form::Pipeline => request.commands.step_end(start) - 1,
+                Form::Transaction => request.commands.len(),
+                Form::Single => return Ok(()),
+            };
+            let done = context.run_step(|context| {
+                request.commands.run_atomically(start..end, context, ends)?;
                 check(context)
             });
-        }
-        let (Some(command), args) = request.commands.get(self.run.steps) else {
-            return Ok(());
+            return done.inspect_err(|_| ends.truncate(start));
         };
         let has_blocked = self.is_parked
             || request
@@ -281,14 +287,25 @@ impl CommandJob {
         })
     }
 
+    fn is_unbounded_read_next(&self) -> bool {
+        let (command, _) = self.request.commands.get(self.run.next);
+        command.is_some_and(|command| command.is_unbounded_read())
+    }
+
     /// Records the result of a step that has run.
     fn record(&mut self, result: CommandResult) -> JobStep {
         let context = &mut self.context;
         let run = &mut self.run;
         let now = context.store().clock().monotonic();
         let took = now.saturating_sub(std::mem::replace(&mut run.clock, now));
+        let start = run.next;
+        run.next = self.request.commands.step_end(start);
+        let last = run.next - 1;
+        if last > start {
+            run.durations.resize(last, Duration::ZERO);
+            run.ends.resize(last, context.out.bytes.len());
+        }
         run.durations.push(took);
-        run.steps += 1;
         match result {
             Err(error @ CommandError::Fenced(_)) => {
                 run.answer = Some(Err(error));
@@ -307,7 +324,7 @@ impl CommandJob {
         // A version is appended to the replies after the commit, so its command must be the last.
         let must_end =
             context.replies_with_version() || context.out.bytes.len() >= MAX_PIPELINE_REPLY_BYTES;
-        if run.steps < self.request.commands.len() && !must_end && !self.is_too_slow {
+        if run.next < self.request.commands.len() && !must_end && !self.is_too_slow {
             JobStep::More
         } else {
             JobStep::Done
@@ -436,14 +453,20 @@ impl CommandJob {
             self.run.answer = Some(answer.map(Some));
             return JobStep::Done;
         }
-        if self.run.steps.is_multiple_of(prefetch::MAX_KEYS) && self.request.form == Form::Pipeline
-        {
+        if self.run.next.is_multiple_of(prefetch::MAX_KEYS) && self.request.form == Form::Pipeline {
             self.warm_up();
         }
         let reply_at = self.context.out.bytes.len();
+        // Within the limits of an event loop, such a read is short. Otherwise the connection runs it, and can stream.
+        let is_optional = !is_first && self.is_unbounded_read_next();
+        self.context.may_block = may_block && !is_optional;
         let result = self.run_commands();
+        self.context.may_block = may_block;
         self.run.writes.end = self.context.txn.batch.len();
         match &result {
+            Err(CommandError::Wait(wait)) if is_optional && (may_block || *wait != Wait::Disk) => {
+                return JobStep::Done;
+            }
             Err(CommandError::Wait(Wait::BlockingPool)) => return self.move_to_pool(),
             Err(CommandError::Wait(Wait::Disk)) => return JobStep::NeedsDisk,
             // The caller sends the remaining commands again.
@@ -464,7 +487,7 @@ impl CommandJob {
             _ => {}
         }
         self.run.is_final |=
-            planted::is(Bug::UnvalidatedError) && result.is_err() && self.run.steps == 0;
+            planted::is(Bug::UnvalidatedError) && result.is_err() && self.run.next == 0;
         // An error such as NOSCRIPT can depend on more than keys.
         *self.context.txn.needs_fresh_state.get_mut() |= result.is_err();
         let wait = self

@@ -1,4 +1,9 @@
 //! The commands of one request: a single command, a pipeline, or `MULTI` to `EXEC`.
+//!
+//! A pipeline consists of atomic *steps*. A step is one command, or a transaction between two markers. The markers have
+//! empty replies, unless the transaction fails as a whole: the error is then the reply of the second.
+
+use std::ops::Range;
 
 use firn_store::backend::write::INLINE_WRITE_BYTES;
 
@@ -9,6 +14,29 @@ use crate::event::{Event, notify};
 use crate::script::call::report_reads;
 use crate::spec::{DataCommand, ExecMode};
 use crate::table::COMMANDS;
+
+/// The rows of the markers around a transaction in a pipeline.
+const MULTI_ROW: u16 = u16::MAX - 2;
+const EXEC_ROW: u16 = u16::MAX - 1;
+const MULTI: &[u8] = b"multi";
+const EXEC: &[u8] = b"exec";
+
+/// The format version from which all nodes know those markers.
+pub const PIPELINED_TRANSACTIONS: u16 = firn_engine::formats::NEWEST;
+
+/// Whether a row is such a marker.
+pub(crate) fn is_marker(row: u16) -> bool {
+    matches!(row, MULTI_ROW | EXEC_ROW)
+}
+
+/// The row of the marker with this name.
+pub(crate) fn marker_row(name: &[u8]) -> Option<u16> {
+    match name {
+        MULTI => Some(MULTI_ROW),
+        EXEC => Some(EXEC_ROW),
+        _ => None,
+    }
+}
 
 /// A list of commands with their arguments.
 #[derive(Clone, Debug, Default)]
@@ -83,6 +111,7 @@ impl CommandList {
     }
 
     /// The specification and arguments of the command at `index`.
+    #[inline]
     pub fn get(&self, index: usize) -> (Option<&'static DataCommand>, Args<'_>) {
         let Some(&(row, to)) = self.commands.get(index) else {
             return (None, Args::new(&[], &[]));
@@ -113,6 +142,54 @@ impl CommandList {
             self.spans.push((from, self.bytes.len() as u32));
         }
         self.commands.push((row, self.spans.len()));
+    }
+
+    /// Appends commands to a pipeline as one step.
+    pub fn push_transaction(&mut self, commands: &Self) {
+        self.push(MULTI_ROW, Args::new(MULTI, &[(0, MULTI.len() as u32)]));
+        for (row, args) in commands.rows() {
+            self.push(row, args);
+        }
+        self.push(EXEC_ROW, Args::new(EXEC, &[(0, EXEC.len() as u32)]));
+    }
+
+    /// The index behind the step of a pipeline that begins at `start`.
+    #[inline]
+    pub fn step_end(&self, start: usize) -> usize {
+        if !matches!(self.commands.get(start), Some((MULTI_ROW, _))) {
+            return start + 1;
+        }
+        let exec = (start..self.len()).find(|&at| self.row(at) == EXEC_ROW);
+        exec.unwrap_or(start) + 1
+    }
+
+    /// The indexes of each step of a pipeline.
+    pub fn steps(&self) -> impl Iterator<Item = Range<usize>> {
+        let step_at = |start| (start < self.len()).then(|| start..self.step_end(start));
+        std::iter::successors(step_at(0), move |step| step_at(step.end))
+    }
+
+    /// The table index of a command, which must exist.
+    #[inline]
+    pub fn row(&self, index: usize) -> u16 {
+        self.commands[index].0
+    }
+
+    /// A copy of some of the commands.
+    pub fn slice(&self, indexes: Range<usize>) -> Self {
+        let mut commands = Self::default();
+        for at in indexes {
+            commands.push(self.row(at), self.get(at).1);
+        }
+        commands
+    }
+
+    /// Removes all commands, and keeps the memory.
+    #[inline]
+    pub fn clear(&mut self) {
+        self.bytes.clear();
+        self.spans.clear();
+        self.commands.clear();
     }
 
     /// Iterates over the table index and arguments of each command.
@@ -184,16 +261,26 @@ impl CommandList {
         self.bytes.len() > INLINE_WRITE_BYTES || self.scans()
     }
 
-    /// Runs all commands as one transaction. `ends` receives the end offset of each reply.
-    pub(crate) fn run_all(&self, context: &mut Context, ends: &mut Vec<usize>) -> CommandResult {
-        context.nested(|context| self.run_each(context, ends))
+    /// Runs some commands as one transaction. `ends` receives the end offset of each reply, at its index.
+    pub(crate) fn run_atomically(
+        &self,
+        indexes: Range<usize>,
+        context: &mut Context,
+        ends: &mut Vec<usize>,
+    ) -> CommandResult {
+        context.nested(|context| self.run_each(indexes, context, ends))
     }
 
-    fn run_each(&self, context: &mut Context, ends: &mut Vec<usize>) -> CommandResult {
+    fn run_each(
+        &self,
+        indexes: Range<usize>,
+        context: &mut Context,
+        ends: &mut Vec<usize>,
+    ) -> CommandResult {
         let max_bytes = max_request(context.store().limits());
         let before = context.out.bytes.len();
-        ends.clear();
-        for (command, args) in self.commands() {
+        ends.truncate(indexes.start);
+        for (command, args) in indexes.map(|at| self.get(at)) {
             if let Some(command) = command {
                 if context.notify_flags & notify::READ != 0 && command.group != "scripting" {
                     report_reads(context, args);
@@ -207,7 +294,7 @@ impl CommandList {
                 )));
             }
             context.charge_replies()?;
-            ends.push(bytes);
+            ends.push(before + bytes);
         }
         if context.notify_flags & notify::TIME != 0 {
             let time = Event::of_time(context.unique_time_micros());

@@ -10,7 +10,7 @@ use crate::context::{CallStats, ErrorStats, Watched};
 use crate::error::CommandError;
 use crate::event::Event;
 use crate::multi::CommandList;
-use crate::reply::Proto;
+use crate::reply::{Proto, ReplyBuffer};
 
 /// How the commands of a request belong together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +19,8 @@ pub enum Form {
     Single,
     /// All commands are one atomic step. The error of a command is its reply.
     Transaction,
-    /// Each command is atomic by itself, and its error is its reply. The response may cover only the first few
-    /// commands. The others have not run.
+    /// Each [step](crate::multi) is atomic by itself, and its error is its reply. The response may cover only the first
+    /// few steps. The others have not run.
     Pipeline,
 }
 
@@ -51,6 +51,8 @@ pub struct CommandRequest {
     pub is_fresh: bool,
     /// Set if a single blocking command may wait for data.
     pub blocking: Option<Blocking>,
+    /// Whether a pipeline goes to one shard after the other, instead of to several at once.
+    pub is_shard_by_shard: bool,
 }
 
 impl CommandRequest {
@@ -72,6 +74,7 @@ impl CommandRequest {
             is_stale: false,
             is_fresh: false,
             blocking: None,
+            is_shard_by_shard: false,
         }
     }
 
@@ -82,6 +85,14 @@ impl CommandRequest {
             watched: self.watched.clone(),
             namespace: self.namespace.clone(),
             ..*self
+        }
+    }
+
+    /// The number of commands that are atomic with the first.
+    pub fn first_step_len(&self) -> usize {
+        match self.form {
+            Form::Pipeline => self.commands.step_end(0),
+            Form::Single | Form::Transaction => self.commands.len(),
         }
     }
 
@@ -139,6 +150,8 @@ pub struct CommandResponse {
     pub script_calls: Vec<CallStats>,
     /// The errors that those commands returned to scripts, unless the client got them too.
     pub script_errors: ErrorStats,
+    /// Whether the rest of the pipeline should set [`CommandRequest::is_shard_by_shard`].
+    pub is_shard_by_shard: bool,
 }
 
 impl CommandResponse {
@@ -148,6 +161,35 @@ impl CommandResponse {
         Self {
             is_aborted: true,
             ..Self::default()
+        }
+    }
+
+    /// The reply of a command of a transaction or pipeline.
+    #[inline]
+    pub fn reply_at(&self, index: usize) -> &[u8] {
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
+        &self.reply[start..self.ends[index]]
+    }
+
+    /// Appends the response to the next steps of the same pipeline.
+    pub fn append(&mut self, next: Self) {
+        let offset = self.reply.len();
+        self.ends.extend(next.ends.iter().map(|end| offset + end));
+        self.reply.extend(next.reply);
+        self.events.extend(next.events);
+        self.script_calls.extend(next.script_calls);
+        for (code, count) in next.script_errors.codes {
+            *self.script_errors.codes.entry(code).or_default() += count;
+        }
+    }
+
+    /// Appends an error as the reply to each of the next `count` commands of a pipeline.
+    pub fn append_error(&mut self, error: &CommandError, count: usize) {
+        let mut reply = ReplyBuffer::new();
+        error.write_tagged(&mut reply);
+        for _ in 0..count {
+            self.reply.extend_from_slice(&reply.bytes);
+            self.ends.push(self.reply.len());
         }
     }
 

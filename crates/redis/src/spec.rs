@@ -184,6 +184,21 @@ impl<R> std::fmt::Debug for Command<R> {
 }
 
 impl<R> Command<R> {
+    /// Whether the command only reads, at a cost that grows with its data.
+    #[inline]
+    pub fn is_unbounded_read(&self) -> bool {
+        self.exec_mode == ExecMode::Read && !self.flags.is_fast
+    }
+
+    /// Whether a data command can be any part of any commit: it needs no scan, no other database and no version.
+    pub fn can_share_commit(&self) -> bool {
+        let is_on_keys = matches!(
+            self.exec_mode,
+            ExecMode::Read | ExecMode::Modify | ExecMode::Blind
+        );
+        is_on_keys && self.group != "firn"
+    }
+
     /// A copy of this entry with another handler.
     pub const fn with<T>(&self, run: T) -> Command<T> {
         Command {

@@ -20,7 +20,7 @@ use crate::context::{Watched, WatchedStream};
 use crate::error::CommandError;
 use crate::event::Event;
 use crate::message::Message;
-use crate::multi::CommandList;
+use crate::multi::{CommandList, is_marker, marker_row};
 use crate::reply::Proto;
 use crate::request::{
     AttemptResult, Blocked, Blocking, CommandRequest, CommandResponse, Delivery, Form,
@@ -187,8 +187,9 @@ pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Deliv
         }
     }
     put_varint_u64(&mut out, request.commands.len() as u64);
-    for (command, args) in request.commands.commands() {
-        let args = args.to(if command.is_some() { usize::MAX } else { 0 });
+    for (row, args) in request.commands.rows() {
+        let is_sent = usize::from(row) < COMMANDS.rows.len() || is_marker(row);
+        let args = args.to(if is_sent { usize::MAX } else { 0 });
         put_varint_u64(&mut out, args.len() as u64);
         args.iter().for_each(|arg| put_bytes(&mut out, arg));
     }
@@ -281,7 +282,7 @@ pub fn decode_request(
         let row = if args.is_empty() {
             u16::MAX
         } else {
-            COMMANDS.row_of(args)?
+            COMMANDS.row_of(args).or_else(|| marker_row(args.get(0)))?
         };
         request.commands.push(row, args);
     }

@@ -44,6 +44,11 @@ impl Rpc {
         });
     }
 
+    /// Whether a shard had no leader when it was last asked.
+    pub fn seems_down(&self, shard: ShardId) -> bool {
+        self.link(shard, |link| link.down_since.is_some())
+    }
+
     /// How long a shard has been down, if that is longer than a request waits.
     pub(crate) fn outage_of(&self, shard: ShardId) -> Option<Duration> {
         let since = self.link(shard, |link| link.down_since)?;

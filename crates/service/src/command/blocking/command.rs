@@ -12,7 +12,7 @@ use firn_redis::error::CommandError;
 use firn_redis::event::{Event, notify};
 use firn_redis::request::{Blocked, Blocking};
 use firn_redis::wait::Unblock;
-use firn_redis::{CommandList, CommandRequest, CommandResponse, DataCommand, Form, database_name};
+use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
 use firn_store::access::Caller;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -130,11 +130,10 @@ impl Waiters {
         }
         let mut commands = request.commands.commands();
         let last = commands.position(|it| written_keys(it).any(|key| self.is_awaited(key)))?;
-        let mut first = CommandList::default();
-        for (row, args) in request.commands.rows().take(last + 1) {
-            first.push(row, args);
-        }
-        Some(Arc::new(request.with_commands(first)))
+        let step = request.commands.steps().find(|step| step.contains(&last))?;
+        Some(Arc::new(
+            request.with_commands(request.commands.slice(0..step.end)),
+        ))
     }
 
     /// Runs a blocking command until it has data, or its wait ends.

@@ -17,6 +17,7 @@
 //! | `scripts` | scripts and functions: their sources, the catalog, `SCRIPT KILL` |
 //! | `ranges` | `KEYS`, `SCAN` and the range reads |
 //! | `spread` | the commands that work on keys of several shards without a transaction |
+//! | `mixed` | pipelines that alternate between shards |
 //! | `route` | chooses the shard, and retries |
 //!
 //! # Invariants
@@ -25,12 +26,13 @@
 //!    state that the reply was validated against.
 //! 2. **A request that may have taken effect in a shard goes to no other** until that shard has returned its stored
 //!    reply, or has recorded durably that it will never take effect there.
-//! 3. **A pipeline keeps its order.** A response covers one run of commands with the same owner, and the front end
-//!    sends the rest afterwards.
+//! 3. **A pipeline keeps its order.** A response covers one run of steps that take effect at one instant, and the
+//!    front end sends the rest afterwards.
 //! 4. **Log indexes do not leave their shard.** A response from another shard has none.
 //!
 //! Nothing here is stored, apart from the replies of [`firn_store::dedup`].
 
+mod mixed;
 mod ranges;
 pub(crate) mod remote;
 pub(crate) mod route;

@@ -7,7 +7,6 @@ use firn_api::code::Code;
 use firn_redis::args::Args;
 use firn_redis::error::{CommandError, FencedBy};
 use firn_redis::facts::Spread;
-use firn_redis::reply::ReplyBuffer;
 use firn_redis::wait::Unblock;
 use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
 use firn_replica::shard::types::CATALOG_SHARD;
@@ -62,6 +61,24 @@ impl CommandRouter {
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
     ) -> Result<CommandResponse, CommandError> {
+        let mixed = self.mixed_run(request);
+        if let Some(run) = &mixed
+            && let Some(response) = Box::pin(self.run_mixed(caller, request, run, unblock)).await?
+        {
+            return Ok(response);
+        }
+        let mut response = self.run_at_first_owner(caller, request, unblock).await?;
+        response.is_shard_by_shard = mixed.is_some();
+        Ok(response)
+    }
+
+    /// Runs the first step, and those of the next that have the same owner.
+    async fn run_at_first_owner(
+        &self,
+        caller: &Caller,
+        request: &Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Result<CommandResponse, CommandError> {
         if request.commands.changes_catalog_among(1)
             && let Some(response) = Box::pin(self.load_known_scripts(request)).await?
         {
@@ -96,7 +113,11 @@ impl CommandRouter {
                         sent => (Some(shard), count, sent),
                     }
                 }
-                Err(error) => (None, 1, Sent::Answered(Err(error.into()))),
+                Err(error) => (
+                    None,
+                    request.first_step_len(),
+                    Sent::Answered(Err(error.into())),
+                ),
             };
             let error = match sent {
                 Sent::Answered(Ok(response)) => return Ok(response),
@@ -201,11 +222,7 @@ impl CommandRouter {
                 return Ok(Route::Spread(spread));
             }
         }
-        // The commands that are one atomic step with the first.
-        let step = match request.form {
-            Form::Pipeline => 1,
-            Form::Single | Form::Transaction => commands.len(),
-        };
+        let step = request.first_step_len();
         if commands.scripts_among(step).next().is_some() {
             self.redis.scripts().require_enabled()?;
         }
@@ -240,14 +257,16 @@ impl CommandRouter {
             key.map_or(Ok(state.identity.shard), owner)?
         };
         let may_run_scripts = self.redis.scripts().require_enabled().is_ok();
-        let followers = commands
-            .commands()
-            .skip(step)
-            .take_while(|&(command, args)| {
-                first_key((command, args)).is_none_or(|key| owner(key).ok() == Some(shard))
-                    && (may_run_scripts || !command.is_some_and(DataCommand::runs_script))
-            });
-        Ok(Route::Shard(shard, step + followers.count()))
+        let stays = |at| {
+            let (command, args) = commands.get(at);
+            first_key((command, args)).is_none_or(|key| owner(key).ok() == Some(shard))
+                && (may_run_scripts || !command.is_some_and(DataCommand::runs_script))
+        };
+        let mut count = step;
+        while count < commands.len() && (count..commands.step_end(count)).all(stays) {
+            count = commands.step_end(count);
+        }
+        Ok(Route::Shard(shard, count))
     }
 
     /// Runs the first `count` commands in one shard, or has it coordinate them.
@@ -305,19 +324,16 @@ fn fail_run(
     count: usize,
     error: CommandError,
 ) -> Result<CommandResponse, CommandError> {
-    let is_unknown =
-        matches!(&error, CommandError::Failed(error) if error.code == Code::OutcomeUnknown);
-    if request.form != Form::Pipeline || is_unknown || error.is_for_first_command() {
+    if request.form != Form::Pipeline || error.is_outcome_unknown() || error.is_for_first_command()
+    {
         return Err(error);
     }
-    let mut reply = ReplyBuffer::new();
-    error.write_tagged(&mut reply);
-    Ok(CommandResponse {
-        reply: reply.bytes.repeat(count),
-        ends: (1..=count).map(|nth| nth * reply.bytes.len()).collect(),
+    let mut response = CommandResponse {
         db: request.db,
         ..CommandResponse::default()
-    })
+    };
+    response.append_error(&error, count);
+    Ok(response)
 }
 
 #[cfg(test)]

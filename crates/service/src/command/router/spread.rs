@@ -68,7 +68,7 @@ fn run_handler(context: &mut Context, request: &CommandRequest, reads: &Reads) -
 }
 
 impl CommandRouter {
-    fn context_for(
+    pub(super) fn context_for(
         &self,
         caller: &Caller,
         request: &CommandRequest,
