@@ -41,6 +41,7 @@ use firn_store::expiry::Expiry;
 use firn_store::store::read::CollectionSnapshot;
 pub use firn_store::txn::write_set::{Bytes, KeyEntry, KeyPart, WriteSet};
 use firn_store::txn::write_set::{PendingWrite, ValueKind};
+pub use pending::{PlainWrites, Unsynced};
 pub(crate) use scripts::CallOutcome;
 use scripts::ScriptRecord;
 pub use scripts::{CallStats, ErrorStats};
@@ -106,7 +107,7 @@ pub struct Context {
     pub notify_flags: u32,
     /// Whether the command runs on a thread that may block.
     pub may_block: bool,
-    /// Number of replies so far.
+    /// Grows whenever replies are written, so that a stream can tell its own reply from later ones.
     pub replies: u64,
     /// The hits and misses of read-only commands.
     pub lookups: Lookups,
@@ -278,7 +279,7 @@ impl Context {
     /// Stops the command, to be rerun later, unless all of the client's writes are acknowledged.
     #[inline]
     pub fn need_acked(&self) -> CommandResult {
-        match &self.connection.ticket {
+        match &self.connection.unsynced {
             None => Ok(()),
             Some(_) => Err(Wait::Ack.into()),
         }
@@ -604,6 +605,8 @@ impl Context {
         match self.run(command.run, command, args) {
             Err(stop @ (CommandError::Wait(_) | CommandError::Fenced(_))) => Err(stop),
             Err(CommandError::Failed(error)) if error.is_server_error() => Err(error.into()),
+            // The later commands would run in the wrong database.
+            Err(refusal @ CommandError::Failed(_)) if command.name == "select" => Err(refusal),
             Err(error) => {
                 self.write_error(error);
                 Ok(())

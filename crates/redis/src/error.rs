@@ -91,22 +91,14 @@ impl Fenced {
 /// The event that a command must wait for before it can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// The turn of the plain writes, in the queue of writers that the engine has told to wait.
-    Backpressure,
     /// A move to the blocking pool.
     BlockingPool,
     /// A move to the blocking pool, because data is not in memory. What else will be read is prefetched there.
     Disk,
     /// Acknowledgement of the connection's writes.
     Ack,
-    /// This node becoming up to date enough to serve reads.
-    ReadBarrier,
-    /// The end of a transaction that has priority on a key.
-    Reservation,
-    /// The outcome of a request to the executor.
-    Outcome,
-    /// An event that the front end defines. No command returns it, and FirnDB's server has its own type for such waits.
-    FrontEnd,
+    /// Only in the executor: a thread without latches, for a slow script.
+    OwnThread,
 }
 
 /// Runs `read`, which must be safe to repeat. Unless it `may_wait`, it fails with [`Wait::Disk`] if it needs the disk.
@@ -195,7 +187,7 @@ impl CommandError {
         }
     }
 
-    /// Whether this error of a pipeline concerns only its first command. Otherwise it concerns all.
+    /// Whether this error of a pipeline concerns only its first step. Otherwise it concerns all.
     pub fn is_for_first_command(&self) -> bool {
         match self {
             Self::Failed(error) => firn_store::txn::executor::is_caused_by_content(error),

@@ -17,8 +17,8 @@ use firn_service::redis::{CommandList, CommandRequest, Form};
 use tokio::time::Instant;
 
 use crate::parse::Args;
-use crate::session::{Session, command_error};
-use crate::wait::{SessionResult, SessionWait, Stop, WaitResult};
+use crate::session::{Session, Wait, command_error};
+use crate::wait::{SessionResult, Stop, WaitResult};
 
 /// The state of a blocking command, across its requests.
 #[derive(Debug)]
@@ -50,10 +50,12 @@ pub enum UnblockReason {
 }
 
 /// Fixes the positions of a routed read. The client counts as blocked only afterwards, so it misses no later entry.
-pub(crate) async fn fix_positions(s: &mut Session, command: ArgBuffer) {
+fn fix_positions(s: &Session, command: ArgBuffer) -> Stop {
     let core = s.shared.core.clone();
-    let fixed = core.fix_stream_positions(s.db, command).await;
-    s.current.wait_result = Some(WaitResult::StreamPositions(fixed));
+    let db = s.db;
+    Stop::look_up(async move {
+        WaitResult::StreamPositions(core.fix_stream_positions(db, command).await)
+    })
 }
 
 /// Runs a command that may block.
@@ -65,7 +67,8 @@ pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> SessionResult {
         {
             blocked.request.since_ms = Some(found.since_ms);
             blocked.timeout = blocked.timeout.min(found.timeout);
-            return Err(SessionWait::BlockedRetry.into());
+            // After any wait, the connection checks that the client is still there before the command is sent again.
+            return Err(Wait::Ack.into());
         }
         s.out.bytes.append(&mut response.reply);
         return Ok(());
@@ -84,15 +87,15 @@ pub(crate) fn run(s: &mut Session, row: u16, args: Args<'_>) -> SessionResult {
     };
     let wait = match blocked.unblock_reason {
         Some(UnblockReason::WithError) => {
-            command_error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
+            command_error("UNBLOCKED client unblocked via CLIENT UNBLOCK").into()
         }
         _ => s.start_call(|s| CommandRequest {
             blocking: Some(blocked.request),
-            ..s.request(blocked.command.clone(), Form::Single)
+            ..s.request_for(blocked.command.clone(), Form::Single)
         }),
     };
     s.current.blocked = Some(blocked);
-    Err(wait.into())
+    Err(wait)
 }
 
 /// Returns the state of a new command, or `None` if it is a read that already has its reply.
@@ -106,7 +109,7 @@ fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, S
         let read = s.run_row(command, args);
         match (read, s.take_wait(before)) {
             (Err(Stop::Command(CommandError::Fenced(_))), _) => {
-                return Err(SessionWait::StreamPositions(args.iter().collect()).into());
+                return Err(fix_positions(s, args.iter().collect()));
             }
             (Err(error), _) => return Err(error),
             (Ok(()), Some(wait)) => retry_with = wait.retry_with,

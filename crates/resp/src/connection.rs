@@ -29,7 +29,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::Sleep;
 
-use crate::blocked;
 use crate::client::stop_listening;
 use crate::clients::{Client, ClientMessage};
 use crate::command::Table;
@@ -38,7 +37,7 @@ use crate::parse::{ParseStatus, Parser, ProtocolError};
 use crate::session::{Session, Wait};
 use crate::shared::Shared;
 use crate::stats::ThreadCounters;
-use crate::wait::{SessionWait, Suspension, WaitResult};
+use crate::wait::{SessionWait, Suspension};
 use crate::{sentinel_table, table};
 use firn_service::input_buffer::{BUFFER_INPUT_AFTER, ClientStream, InputBuffer, Peer};
 
@@ -82,10 +81,8 @@ enum Next {
     Yield,
     /// The connection must close, for example after `QUIT` or a protocol error.
     Close,
-    /// A command has to wait for the service.
-    Wait(Wait),
-    /// A command has to wait for an event of this front end.
-    SessionWait(Box<SessionWait>),
+    /// A command or the request has to wait.
+    Wait(Suspension),
 }
 
 /// The state of a connection, apart from its socket.
@@ -93,8 +90,8 @@ struct Connection {
     session: Session,
     parser: Parser,
     buffer: Vec<u8>,
-    /// A request was parsed and has not finished.
-    has_request: bool,
+    /// A command was parsed and has not finished.
+    has_command: bool,
     /// The error that ends the connection once the commands before it have run. The parser reports it only once.
     protocol_error: Option<ProtocolError>,
     /// The size of the next read, in bytes.
@@ -130,24 +127,31 @@ impl Connection {
                 !self.session.may_buffer_replies() || self.session.out.bytes.len() > out_bytes;
             if is_full || commands_left == 0 {
                 self.session.hold_prefetched();
-                return match self.session.flush_plain_writes() {
-                    Ok(()) => Next::Flush,
-                    Err(reason) => Next::Wait(reason),
-                };
+                if self.session.request.is_partly_answered {
+                    return Next::Flush;
+                }
+                return self.submit_then(Next::Flush);
             }
-            if !self.has_request {
+            if self.session.request.is_partly_answered {
+                if !self.session.request.has_returned_read {
+                    return Next::Wait(Suspension::Request);
+                }
+                match self.session.run_returned_read() {
+                    Ok(()) if self.session.closing => return Next::Close,
+                    Ok(()) => continue,
+                    Err(reason) => return Next::Wait(reason),
+                }
+            }
+            if !self.has_command {
                 let error = self.protocol_error.take();
                 match error.map_or_else(|| self.parser.next(&self.buffer), Err) {
-                    Ok(ParseStatus::Request) => self.has_request = true,
+                    Ok(ParseStatus::Request) => self.has_command = true,
                     Ok(ParseStatus::Incomplete) => {
                         self.session.clear_prefetch();
-                        return match self.session.flush_writes() {
-                            Ok(()) => Next::Input,
-                            Err(reason) => Next::Wait(reason),
-                        };
+                        return self.submit_then(Next::Input);
                     }
                     Err(error) => {
-                        if let Err(reason) = self.session.flush_writes() {
+                        if let Err(reason) = self.session.submit() {
                             self.protocol_error = Some(error);
                             return Next::Wait(reason);
                         }
@@ -169,24 +173,27 @@ impl Connection {
             if name.eq_ignore_ascii_case(b"get") {
                 let rest = &self.buffer[self.parser.consumed()..];
                 if let Err(reason) = self.session.prefetch_gets(args, rest) {
-                    return Next::Wait(reason);
+                    return Next::Wait(reason.into());
                 }
             } else {
                 self.session.clear_prefetch();
             }
-            match self.session.step(args) {
-                Ok(()) => {}
-                Err(Suspension::Service(wait)) => return Next::Wait(wait),
-                Err(Suspension::Session(wait)) => return Next::SessionWait(wait),
+            if let Err(reason) = self.session.step(args) {
+                return Next::Wait(reason);
             }
-            self.has_request = false;
+            self.has_command = false;
             commands_left -= 1;
             if self.session.closing {
-                return match self.session.flush_plain_writes() {
-                    Ok(()) => Next::Close,
-                    Err(reason) => Next::Wait(reason),
-                };
+                return Next::Close;
             }
+        }
+    }
+
+    #[inline]
+    fn submit_then(&mut self, next: Next) -> Next {
+        match self.session.submit() {
+            Ok(()) => next,
+            Err(reason) => Next::Wait(reason),
         }
     }
 
@@ -194,8 +201,11 @@ impl Connection {
     async fn wait_for(&mut self, wait: SessionWait, socket: &mut Socket) -> io::Result<()> {
         let session = &mut self.session;
         session.settle().await;
+        if session.closing {
+            return Ok(());
+        }
         match wait {
-            SessionWait::Login(credentials) => session.check_credentials(&credentials).await,
+            SessionWait::Lookup(lookup) => session.current.wait_result = Some(lookup.0.await),
             SessionWait::Pause(pause) => {
                 socket.write_before_waiting(session).await?;
                 socket.client.record_paused(true);
@@ -212,17 +222,7 @@ impl Connection {
                 socket.wait(timeout, session).await?;
                 session.exclude_wait(since);
                 session.finish_wait(acked);
-                self.has_request = false;
-            }
-            SessionWait::Nodes { answers, limit } => session.wait_for_answers(answers, limit).await,
-            SessionWait::Versions(keys) => Box::pin(session.ask_for_versions(keys)).await,
-            SessionWait::Expiry(at_ms) => {
-                let backend = &session.shared.core.store().backend;
-                Box::pin(backend.expire_up_to(at_ms)).await;
-                session.current.wait_result = Some(WaitResult::Expiry);
-            }
-            SessionWait::StreamPositions(command) => {
-                Box::pin(blocked::fix_positions(session, command)).await;
+                self.has_command = false;
             }
             SessionWait::Registration(keys) => {
                 Box::pin(caching::before_read(session, socket, keys)).await?;
@@ -231,8 +231,6 @@ impl Connection {
                 session.acked();
                 Box::pin(caching::after_writes(session, socket)).await?;
             }
-            // `run_connection` checks the client after every wait of a command that has been blocked.
-            SessionWait::BlockedRetry => {}
         }
         Ok(())
     }
@@ -297,6 +295,16 @@ impl Connection {
     /// Called after a read that has filled the buffer: reads more next time, or now if that saves commits.
     async fn read_more(&mut self, socket: &mut Socket) {
         self.read_size = (self.read_size * 2).min(MAX_SHORT_READ_BYTES);
+        // On a node, each further read of a pipeline would cost a round trip.
+        let is_costly = self.session.is_node && !self.parser.is_unauthenticated;
+        while is_costly
+            && self.buffer.len() == self.buffer.capacity()
+            && self.buffer.len() < MAX_IDLE_BUFFER
+        {
+            let room = MAX_IDLE_BUFFER - self.buffer.len();
+            self.buffer.reserve_exact(self.buffer.len().min(room));
+            socket.read_waiting_input(&mut self.buffer);
+        }
         let is_short = (MAX_SHORT_READ_BYTES / 2..LONG_READ_BYTES / 2).contains(&self.buffer.len());
         if !self.wants_long_reads || !is_short {
             return;
@@ -395,7 +403,7 @@ pub(crate) async fn serve_connection(
         session: Session::new(shared, client, table, Arc::clone(&counters)),
         parser,
         buffer: Vec::new(),
-        has_request: false,
+        has_command: false,
         protocol_error: None,
         read_size: SMALL_BUFFER,
         permit: None,
@@ -457,10 +465,8 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     break;
                 }
                 Next::Yield => tokio::task::yield_now().await,
-                // No command returns `FrontEnd`, which cannot say what it waits for.
-                Next::Wait(Wait::Ack | Wait::FrontEnd) => connection.session.settle().await,
-                Next::Wait(Wait::ReadBarrier) => {
-                    connection.session.settle().await;
+                Next::Wait(Suspension::Service(Wait::Ack)) => connection.session.settle().await,
+                Next::Wait(Suspension::ReadBarrier) => {
                     let (stale, at_least) = connection.session.read_point();
                     let service = connection.session.service().clone();
                     let point = service.store().read_barrier(stale, at_least).await;
@@ -470,13 +476,13 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                         Box::pin(caching::before_commands(session, socket)).await?;
                     }
                 }
-                Next::Wait(Wait::Outcome) => executor::run(&mut connection.session, socket).await?,
-                Next::Wait(Wait::Reservation) => connection.session.admit_plain().await,
-                Next::SessionWait(wait) => Box::pin(connection.wait_for(*wait, socket)).await?,
-                Next::Wait(Wait::Backpressure) => {
-                    Box::pin(connection.session.submit_plain_in_turn()).await
+                Next::Wait(Suspension::Request) => {
+                    executor::run(&mut connection.session, socket).await?
                 }
-                Next::Wait(wait @ (Wait::BlockingPool | Wait::Disk)) => {
+                Next::Wait(Suspension::Session(wait)) => {
+                    Box::pin(connection.wait_for(*wait, socket)).await?
+                }
+                Next::Wait(Suspension::Service(wait)) => {
                     let may_retry = wait == Wait::Disk && pool::has_few_reads(&connection);
                     let clock = connection.session.shared.core.store().clock();
                     if !may_retry || !cold_retries.wait_for_turn(clock).await {

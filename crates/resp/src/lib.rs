@@ -9,6 +9,7 @@
 //! | [`command`] | command handlers, and the commands that a user may run |
 //! | [`table`] | the command table |
 //! | [`session`] | connection state and command dispatch |
+//! | `request` | the commands that have no reply yet, and the invariants of replies |
 //! | [`connection`] | the connection loop: read, execute, acknowledge, write |
 //! | `long_reads` | larger reads for clients that send many writes |
 //! | [`wait`] | what a command can wait for |
@@ -27,8 +28,8 @@
 //!
 //! The data commands are implemented in [`firn_service::redis`].
 //!
-//! A connection is one task. It reads all available input, runs the commands synchronously, waits once for the
-//! acknowledgement of their writes, and sends the replies in one write.
+//! A connection is one task. It reads all available input, runs the commands or collects them in a request, waits
+//! once for its outcome, and sends the replies in one write.
 #![recursion_limit = "256"]
 #![deny(missing_docs)]
 
@@ -56,6 +57,7 @@ mod pubsub;
 pub mod queue;
 pub mod relay;
 mod relayed;
+mod request;
 mod role;
 mod sentinel;
 mod sentinel_table;
@@ -64,6 +66,8 @@ pub mod settings;
 pub mod shared;
 pub mod stats;
 pub mod table;
+#[cfg(test)]
+mod tests;
 mod topology;
 pub mod tracking;
 mod txn;

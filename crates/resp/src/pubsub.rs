@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use firn_service::message::RESERVED_MESSAGE;
 use firn_service::redis::event::Event;
-use firn_service::redis::reply::ReplyBuffer;
-use firn_service::redis::{CommandRequest, CommandResponse, glob};
+use firn_service::redis::{CommandList, glob};
 
 use crate::auth::may_use;
 use crate::broker::{Kind, Subscriptions, remove};
@@ -155,7 +154,7 @@ pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> CommandResult {
             s.multi.remote_receivers + s.shared.broker.publish(message)
         }
         Some(_) => {
-            s.start_publishing(args);
+            s.add_message(args);
             return Ok(());
         }
         None if s.is_acked() && !s.has_events() => s.shared.broker.publish(message),
@@ -168,16 +167,21 @@ pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Runs a pipeline of `PUBLISH` and `SPUBLISH` commands on a cluster node.
+/// Runs the first `count` of some `PUBLISH` and `SPUBLISH` commands on a cluster node. Returns the receivers of each.
 pub(crate) async fn publish_all(
     shared: &Shared,
     publisher: &Client,
-    request: &CommandRequest,
-) -> CommandResponse {
+    commands: &CommandList,
+    count: usize,
+) -> Vec<Result<usize, CommandError>> {
     let mut messages = Messages::default();
     let mut receivers = Vec::new();
     let mut checks = Vec::new();
-    for message in request.commands.rows().map(|(_, args)| message_of(args)) {
+    for message in commands
+        .rows()
+        .take(count)
+        .map(|(_, args)| message_of(args))
+    {
         let checked = shared.broker.check_channel(message, publisher);
         if checked.is_ok() {
             messages.push(message);
@@ -191,22 +195,11 @@ pub(crate) async fn publish_all(
         let answers = relay.send(messages.into()).collect(None).await;
         wire::add_counts(&mut receivers, &answers);
     }
-    let mut out = ReplyBuffer::new();
-    let mut ends = Vec::new();
     let mut receivers = receivers.into_iter();
-    for checked in checks {
-        match checked {
-            Ok(()) => out.count(receivers.next().unwrap_or(0)),
-            Err(error) => error.write_to(&mut out),
-        }
-        ends.push(out.bytes.len());
-    }
-    CommandResponse {
-        reply: out.bytes,
-        ends,
-        db: request.db,
-        ..CommandResponse::default()
-    }
+    let results = checks.into_iter();
+    results
+        .map(|checked| checked.map(|()| receivers.next().unwrap_or(0)))
+        .collect()
 }
 
 /// The channels or patterns that may match `pattern` and have subscribers on any node.

@@ -4,18 +4,20 @@
 //! command has to wait, `step` returns a [`Suspension`] without side effects, and the connection calls it again with
 //! the same command afterwards.
 //!
-//! [`firn_service::redis`] implements the data commands. Reads run here, and consecutive plain writes form one batch.
-//! Commands that read and then write are collected in a pipeline for the executor (`requests`). Both are submitted
-//! before any other command runs.
+//! [`firn_service::redis`] implements the data commands. Reads run here. Writes, and what follows them, join the
+//! connection's request (`joining`), and get their replies from its outcome (`replies`).
 //!
-//! A submission may return a ticket, and the connection waits for the last ticket before it sends any reply. If that
-//! ticket fails, every reply since the first unacknowledged write becomes an error.
+//! A standalone server knows that outcome before the sync. The connection then holds the replies until the sync has
+//! ended, and closes without them if it fails.
 
 mod caching;
 mod caller;
 mod hooks;
+mod joining;
 pub(crate) mod nodes;
 mod outcomes;
+mod refusals;
+pub(crate) mod replies;
 mod requests;
 mod sharded;
 
@@ -34,9 +36,9 @@ use firn_service::redis::prefetch::MAX_KEYS;
 use firn_service::redis::reply::Proto;
 use firn_service::redis::spec::ExecMode;
 use firn_service::redis::table::COMMANDS;
-use firn_service::redis::{CommandList, CommandRequest, CommandResponse, Context};
+use firn_service::redis::{CommandRequest, CommandResponse, Context};
 use firn_service::standing::Action;
-use firn_service::store::ticket::{Ticket, WriteOutcome};
+use firn_service::store::ticket::Ticket;
 use firn_service::txn::job::Upkeep;
 use firn_service::{Caller, INLINE_WRITE_BYTES};
 
@@ -48,6 +50,9 @@ use crate::monitor::redact;
 use crate::parse::{Args, peek_get_keys};
 use crate::queue::{Executed, Queue};
 use crate::relay::Answers;
+use crate::request::Request;
+use crate::session::joining::Route;
+use crate::session::refusals::Refused;
 use crate::shared::Shared;
 use crate::stats::ThreadCounters;
 use crate::tracking::options::TrackingOptions;
@@ -60,18 +65,15 @@ pub use firn_service::redis::error::{
     command_error_with, read_or_stop,
 };
 
-/// A batch of plain writes is submitted when it exceeds this many bytes.
-const MAX_BATCH_BYTES: usize = 96 << 10;
-
 /// The result of a request.
-type Outcome = Result<CommandResponse, CommandError>;
+type CallResult = Result<CommandResponse, CommandError>;
 
 /// The state of the current command's request to the executor.
 #[derive(Debug)]
 enum PendingCall {
     New(Arc<CommandRequest>),
     Running,
-    Done(Box<Outcome>),
+    Done(Box<CallResult>),
 }
 
 /// The mode set by `CLIENT REPLY`.
@@ -85,6 +87,18 @@ pub enum ReplyMode {
     SkipNext,
     /// The reply to the current command is suppressed.
     Skip,
+}
+
+impl ReplyMode {
+    /// The mode for the next command.
+    #[inline]
+    fn next(self) -> Self {
+        match self {
+            Self::SkipNext => Self::Skip,
+            Self::Skip => Self::On,
+            other => other,
+        }
+    }
 }
 
 /// The state of a connection.
@@ -103,8 +117,11 @@ pub struct Session {
     pub subscriptions: Subscriptions,
     /// Whether to close the connection after sending the replies.
     pub closing: bool,
-    /// Commands for the executor that have no reply yet.
-    pipeline: CommandList,
+    /// The commands that have no reply yet.
+    pub(crate) request: Request,
+    pub(crate) refused: Refused,
+    /// Whether the server is a node of a cluster.
+    pub(crate) is_node: bool,
     /// The other nodes' answers to the last events, which must arrive before the replies are sent.
     pub(crate) relayed: Option<Answers>,
     /// The progress of the current command, which survives its waits.
@@ -128,6 +145,7 @@ pub struct CurrentCommand {
     admitted: bool,
     /// Whether the current command has passed all checks and has begun to run.
     has_begun: bool,
+    route: Route,
     /// Whether the output of the current command is a push instead of a reply.
     pub is_pushed: bool,
     /// The request to the executor for the current command, which is `EXEC` or may block.
@@ -166,10 +184,6 @@ struct Login {
     is_anonymous: bool,
     /// Set when the connection must close because users have changed: the error for its next command.
     revoked: Option<&'static str>,
-    /// Set while the last `SELECT` was refused for lack of a permission.
-    has_refused_select: bool,
-    /// The result of [`SessionWait::Login`].
-    result: Option<Result<Caller, Error>>,
 }
 
 /// What the connection's next read must see.
@@ -253,6 +267,7 @@ impl Session {
                 excluded: Duration::ZERO,
                 counters,
             },
+            is_node: service.store().is_node(),
             context: Context::new(service, &COMMANDS),
             shared,
             client,
@@ -260,7 +275,8 @@ impl Session {
             reply_mode: ReplyMode::On,
             subscriptions: Subscriptions::default(),
             closing: false,
-            pipeline: CommandList::default(),
+            request: Request::default(),
+            refused: Refused::default(),
             relayed: None,
             current: CurrentCommand::default(),
             multi: Multi::default(),
@@ -299,40 +315,39 @@ impl Session {
     /// # Errors
     /// The event to wait for before this method is called again with the same command.
     pub fn step(&mut self, args: Args<'_>) -> Result<(), Suspension> {
-        if !self.pipeline.is_empty() {
-            return if self.join_pipeline(args) {
-                Ok(())
-            } else {
-                Ok(self.flush_writes()?)
+        // Subcommands have rows named `container|name`, which clients must not invoke directly.
+        let row = self
+            .table
+            .find(args.get(0))
+            .filter(|_| !args.get(0).contains(&b'|'));
+        let command = row.map(|row| &self.table.rows[usize::from(row)]);
+        if !self.request.is_empty() {
+            let may_follow = match command {
+                Some(command) => self.may_follow(command, args),
+                None => self.may_extend_pipeline(args) && !self.request.is_silent,
             };
+            if !may_follow {
+                self.submit()?;
+            }
         }
         if self.is_login_outdated() {
-            self.flush_plain_writes()?;
+            self.submit()?;
             self.refresh_caller();
         }
         // Close a revoked connection, unless it still has to send the replies of a committed transaction.
         if let Some(reason) = self.login.revoked.filter(|_| self.multi.executed.is_none()) {
+            self.submit()?;
             self.closing = true;
             self.current.blocked = None;
             self.out.error(reason);
-            self.replies += 1;
             return Ok(());
         }
-        let row = self.table.find(args.get(0));
-        // Subcommands have rows named `container|name`, which clients must not invoke directly.
-        let row = row.filter(|_| !args.get(0).contains(&b'|'));
-        let command = row.map(|row| &self.table.rows[usize::from(row)]);
         if self.shared.pause.is_on()
             && let Some(row) = row
             && let Some(pause) = self.pause_before(row, args)
         {
-            self.flush_plain_writes()?;
+            self.submit()?;
             return Err(SessionWait::Pause(pause).into());
-        }
-        let blind =
-            command.is_some_and(|c| c.exec_mode == ExecMode::Blind) && self.multi.queue.is_none();
-        if !blind {
-            self.flush_plain_writes()?;
         }
         if self.caching.writes.concern_own_cache && self.must_invalidate_before(command) {
             return Err(SessionWait::Invalidations.into());
@@ -343,81 +358,42 @@ impl Session {
         let mut row = row.unwrap_or(u16::MAX);
         self.current.has_begun = false;
         let before = self.out.bytes.len();
-        if let (Some(client), false) = (&self.login.rate_limit_key, self.current.admitted)
-            && let Err(error) = self.shared.core.admit(client)
-        {
-            // The commands after a rejected MULTI must not run outside a transaction.
-            if args.get(0).eq_ignore_ascii_case(b"multi") {
-                self.multi.queue.get_or_insert_default();
-            }
-            self.fail_queue();
-            self.write_failure(&error);
-            self.end_exec(args);
-            self.finish(row, args, before, true, None);
+        let Err(stop) = self.dispatch(&mut row, args) else {
+            self.finish(row, args, before, false);
             return Ok(());
-        }
-        self.current.admitted = true;
-        let mut outcome = self.dispatch(&mut row, args, false);
-        if matches!(outcome, Err(Stop::Command(CommandError::NeedsTransaction))) {
-            self.flush_plain_writes()?;
-            outcome = self.dispatch(&mut row, args, true);
-        }
-        // Flushing the plain writes may have truncated the output.
-        let before = before.min(self.out.bytes.len());
-        let failed = outcome.is_err();
-        match outcome {
-            // The command has started a pipeline, and gets its reply later.
-            Ok(()) if !self.pipeline.is_empty() => {
-                self.current.admitted = false;
-                return Ok(());
-            }
-            Ok(()) => {}
-            Err(Stop::Command(CommandError::Wait(wait))) => {
-                self.out.bytes.truncate(before);
-                return Err(Suspension::Service(wait));
-            }
-            Err(Stop::Session(wait)) => {
-                self.out.bytes.truncate(before);
-                return Err(Suspension::Session(wait));
-            }
-            Err(Stop::Command(error)) => {
-                self.out.bytes.truncate(before);
-                self.note_refused_select(args, &error);
-                if let Some(code) = error.fault() {
-                    self.record_fault(row, code);
-                }
-                match &error {
-                    CommandError::Failed(error) if self.is_outcome_unknown(error) => {
-                        self.close_without_reply(error);
-                    }
-                    _ => self.write_error(error),
-                }
-                self.end_exec(args);
+        };
+        self.out.bytes.truncate(before);
+        match stop {
+            Stop::Command(CommandError::Wait(wait)) => Err(wait.into()),
+            Stop::Wait(wait) => Err(wait),
+            Stop::Command(error) => {
+                self.fail_dependents(row, args, &error);
+                self.fail(row, error);
+                self.finish(row, args, before, true);
+                Ok(())
             }
         }
-        self.finish(row, args, before, failed, None);
-        if self
-            .plain_bytes()
-            .is_some_and(|bytes| bytes > MAX_BATCH_BYTES)
-        {
-            // This command already has its reply. If the flush must wait, the next flush reports it.
-            let _ = self.flush_plain_writes();
+    }
+
+    /// Writes the error reply of a command, unless its outcome is unknown.
+    #[cold]
+    fn fail(&mut self, row: u16, error: CommandError) {
+        if let Some(code) = error.fault() {
+            self.record_fault(row, code);
         }
-        Ok(())
+        if error.is_outcome_unknown() {
+            self.close_without_reply(&error);
+        } else {
+            self.write_error(error);
+        }
     }
 
     /// Discards the transaction and unwatches all keys.
     pub(crate) fn discard_transaction(&mut self) {
         self.multi.queue = None;
         self.connection.watched.clear();
+        self.refused.watch = false;
         self.client.record_queued(-1);
-    }
-
-    /// Ends the transaction if the failed command is `EXEC`, so that the next command is not queued.
-    fn end_exec(&mut self, args: Args<'_>) {
-        if self.multi.queue.is_some() && args.get(0).eq_ignore_ascii_case(b"exec") {
-            self.discard_transaction();
-        }
     }
 
     /// Completes a `WAIT` after its delay.
@@ -429,132 +405,99 @@ impl Session {
                 .lock()
                 .record(calls_of(row, true, false), None);
         }
-        self.out.int(reply);
+        if !self.is_silent() {
+            self.out.int(reply);
+        }
+        self.reply_mode = self.reply_mode.next();
         self.replies += 1;
         self.current.admitted = false;
     }
 
-    /// Accounts for a command whose reply begins at `before`. `ran_for` is its duration if the executor ran it.
-    fn finish(
-        &mut self,
-        row: u16,
-        args: Args<'_>,
-        before: usize,
-        failed: bool,
-        ran_for: Option<Duration>,
-    ) {
+    /// Ends the current command. If it has a reply, that begins at `before`.
+    #[inline]
+    fn finish(&mut self, row: u16, args: Args<'_>, before: usize, has_failed: bool) {
         self.current.admitted = false;
-        self.current.wait_result = None;
-        let was_blocked = self.current.blocked.take().is_some();
-        if was_blocked {
-            self.client.record_blocked(false);
+        let route = std::mem::take(&mut self.current.route);
+        let mut was_blocked = false;
+        if route == Route::Here {
+            self.current.wait_result = None;
+            was_blocked = self.current.blocked.take().is_some();
+            if was_blocked {
+                self.client.record_blocked(false);
+            }
+            self.finish_reply(before);
+        } else {
+            self.request.is_silent = self.is_silent();
         }
-        let is_pushed = std::mem::take(&mut self.current.is_pushed);
-        if self.out.bytes.get(before) == Some(&b'-') {
-            self.stats
-                .counters
-                .lock()
-                .record_error_reply(&self.out.bytes[before..]);
+        self.reply_mode = self.reply_mode.next();
+        if route == Route::Deferred {
+            return;
         }
+        let started_at = self.stats.clock;
+        let elapsed = self.start_clock().saturating_sub(started_at);
+        let Some(command) = self.table.rows.get(usize::from(row)) else {
+            return;
+        };
+        if route == Route::Here {
+            self.tally(calls_of(row, true, has_failed));
+        }
+        if self.refused.any() && !has_failed {
+            self.end_refusals(command);
+        }
+        // A command that was only queued is counted by `EXEC`. Monitors have seen a blocked one when it began.
+        if self.current.has_begun || has_failed {
+            let calls = calls_of(row, self.current.has_begun, has_failed);
+            self.account(calls, args, elapsed, !was_blocked);
+        }
+    }
+
+    /// Puts the reply that begins at `before` in its place.
+    #[inline]
+    fn finish_reply(&mut self, before: usize) {
+        self.count_error_reply(before);
         if self.client.db.load(Ordering::Relaxed) != self.db {
             self.client.db.store(self.db, Ordering::Relaxed);
         }
         self.client.record_watched(self.connection.watched.len());
-        match self.reply_mode {
-            ReplyMode::On => {}
-            // Pushes are sent even when replies are off.
-            ReplyMode::Off | ReplyMode::Skip if !is_pushed => {
-                self.out.bytes.truncate(before);
-            }
-            ReplyMode::Off | ReplyMode::Skip => {}
-            ReplyMode::SkipNext => {}
+        // Pushes are sent even when replies are off.
+        let is_pushed = std::mem::take(&mut self.current.is_pushed);
+        if self.is_silent() && !is_pushed {
+            self.out.bytes.truncate(before);
+        } else if !self.request.is_empty() {
+            self.request.add_ready(&self.context.out.bytes[before..]);
+            self.out.bytes.truncate(before);
         }
-        // Count only real replies, because a failed acknowledgement replaces each with an error.
-        self.replies += u64::from(self.out.bytes.len() > before);
-        self.reply_mode = match self.reply_mode {
-            ReplyMode::SkipNext => ReplyMode::Skip,
-            ReplyMode::Skip => ReplyMode::On,
-            other => other,
-        };
-        let elapsed = ran_for.unwrap_or_else(|| {
-            let before = self.stats.clock;
-            self.start_clock().saturating_sub(before)
-        });
-        if let Some(command) = self.table.rows.get(usize::from(row)) {
-            self.tally(calls_of(row, true, failed));
-            // A command that was only queued is counted by `EXEC`.
-            let has_run = self.current.has_begun || ran_for.is_some();
-            if has_run || failed {
-                let lookups = &mut self.context.lookups;
-                let mut counters = self.stats.counters.lock();
-                let is_tracked = has_run && self.shared.stats.tracks_latency();
-                counters.record(
-                    calls_of(row, has_run, failed),
-                    is_tracked.then_some(elapsed),
-                );
-                if has_run && !is_tracked {
-                    counters.add_time(row, elapsed);
-                }
-                counters.hits += std::mem::take(&mut lookups.hits);
-                counters.misses += std::mem::take(&mut lookups.misses);
-            }
-            // Commands that were refused or only queued are not recorded. Nor are unknown ones, whose secrets cannot be
-            // told from their other arguments.
-            let is_run = || {
-                command.accepts_arity(args.len())
-                    && (self.multi.queue.is_none() || runs_in_multi(command))
-                    && self.may_run(row)
-            };
-            if self.shared.monitors.any() && !was_blocked && is_run() {
-                self.feed_monitors(command, args, failed);
-            }
-            let slow_log = &self.shared.slow_log;
-            if elapsed.as_micros() >= u128::from(slow_log.threshold()) && is_run() {
-                slow_log.add(&self.shared, &self.client, args, failed, elapsed);
-            }
-            if command.flags.writes && has_run && !failed {
-                self.record_writes(command, args);
-            }
-            if self.caching.tracking.is_some() {
-                self.caching.reads.registered.clear();
-                self.reset_caching_override(command);
-            }
-        }
+        self.replies += 1;
     }
 
-    /// Counts a command that `EXEC` has run, given its reply. Its time counts for `EXEC`.
-    pub(crate) fn count_queued(&self, row: u16, reply: &[u8]) {
-        let failed = reply.starts_with(b"-");
-        let mut counters = self.stats.counters.lock();
-        counters.record(calls_of(row, true, failed), None);
-        if failed {
-            counters.record_error_reply(reply);
-        }
-    }
-
-    /// Counts calls for the metrics.
-    fn tally(&mut self, new: CallStats) {
-        match self
-            .stats
-            .counts
-            .iter_mut()
-            .find(|calls| calls.row == new.row)
+    /// Counts the current command against the rate limit, once.
+    #[inline]
+    fn admit(&mut self, row: u16, args: Args<'_>) -> CommandResult {
+        let was_admitted = std::mem::replace(&mut self.current.admitted, true);
+        if !was_admitted
+            && let Some(client) = &self.login.rate_limit_key
+            && let Err(error) = self.shared.core.admit(client)
         {
-            Some(calls) => {
-                calls.ok += new.ok;
-                calls.bad += new.bad;
+            let command = self.table.rows.get(usize::from(row));
+            if !command.is_some_and(|command| self.is_always_accepted(command, args)) {
+                self.fail_queue();
+                return Err(error.into());
             }
-            None => self.stats.counts.push(new),
         }
+        Ok(())
     }
 
-    fn dispatch(
-        &mut self,
-        row: &mut u16,
-        args: Args<'_>,
-        needs_transaction: bool,
-    ) -> SessionResult {
-        let Some(mut command) = self.table.rows.get(usize::from(*row)) else {
+    /// Checks and runs a command. `row` becomes that of its subcommand.
+    fn dispatch(&mut self, row: &mut u16, args: Args<'_>) -> SessionResult {
+        // The container itself handles only `HELP` and calls without a subcommand.
+        if let Some(container) = self.table.rows.get(usize::from(*row))
+            && container.exec_mode == ExecMode::Container
+            && let Some(sub) = self.table.find_sub(container.name, args.get(1))
+        {
+            *row = sub;
+        }
+        self.admit(*row, args)?;
+        let Some(command) = self.table.rows.get(usize::from(*row)) else {
             self.fail_queue();
             return Err(unknown_command(args, self.shared.core.store().access().is_on()).into());
         };
@@ -568,24 +511,14 @@ impl Session {
             self.fail_queue();
             return Err(wrong_arity(command).into());
         }
-        // Dispatch to the subcommand. The container itself handles only `HELP` and calls without a subcommand.
-        if args.len() > 1 && command.exec_mode == ExecMode::Container {
-            if let Some(sub) = self.table.find_sub(command.name, args.get(1)) {
-                *row = sub;
-                command = &self.table.rows[usize::from(sub)];
-                if !command.accepts_arity(args.len()) {
-                    self.fail_queue();
-                    return Err(wrong_arity(command).into());
-                }
-            } else if !is_help(args) {
-                self.fail_queue();
-                return Err(unknown_subcommand(command, args.get(1)).into());
-            }
+        if command.exec_mode == ExecMode::Container && args.len() > 1 && !is_help(args) {
+            self.fail_queue();
+            return Err(unknown_subcommand(command, args.get(1)).into());
         }
         self.client.record_command(*row);
         if self.multi.executed.is_some() || self.current.waiting.is_some() {
             // The command has already been submitted. Skip the checks, which could replace its replies with an error.
-            return self.execute(*row, args, needs_transaction);
+            return self.execute(*row, args);
         }
         if !self.may_run(*row) && !self.asks_for_database_count(command, args) {
             let refused = self.refuse_command(*row);
@@ -596,6 +529,7 @@ impl Session {
         let members = &self.shared.core.shards().members;
         if members.permit(Action::Serve).is_err()
             && let Some(Err(excluded)) = action_of(command).map(|action| members.permit(action))
+            && !self.is_always_accepted(command, args)
         {
             self.fail_queue();
             return Err(excluded.into());
@@ -612,8 +546,8 @@ impl Session {
         if self.client.is_monitor() && self.uses_data(command, args) {
             return Err(command_error("ERR Replica can't interact with the keyspace").into());
         }
-        if self.login.has_refused_select {
-            self.require_selected_database(command)?;
+        if self.refused.any() {
+            self.require_requested_state(command)?;
         }
         if self.shared.core.redis().is_full() {
             self.check_maxmemory(command)?;
@@ -624,7 +558,7 @@ impl Session {
         if self.shared.relay.is_some() && command.name == "scan" {
             self.fetch_cursor(args)?;
         }
-        self.execute(*row, args, needs_transaction)
+        self.execute(*row, args)
     }
 
     /// Rejects commands that add data while the store exceeds `maxmemory`.
@@ -656,55 +590,101 @@ impl Session {
         Err(OUT_OF_MEMORY)
     }
 
-    /// Runs a command whose arity has been checked. `needs_transaction` is set if a blind write must read first,
-    /// or a read must write, which sends it to the executor.
-    fn execute(&mut self, row: u16, args: Args<'_>, needs_transaction: bool) -> SessionResult {
-        let command = &self.table.rows[usize::from(row)];
+    /// Brings the context up to date for the next command.
+    #[inline]
+    fn prepare_command(&mut self) {
         self.notify_flags = self.notify_flags_now();
-        self.current.has_begun = true;
-        if self.service().store().needs_read_barrier() {
+        if self.is_node {
             self.expired_fields.upkeep = if self.consistency.stale {
                 Upkeep::Skipped
             } else {
                 Upkeep::Allowed
             };
             self.look_up_namespace();
-            if self.caching.tracking.is_some() && self.service().store().is_sharded() {
+        }
+    }
+
+    /// Runs a command that has passed all checks, or adds it to the request.
+    #[inline]
+    fn execute(&mut self, row: u16, args: Args<'_>) -> SessionResult {
+        let command = &self.table.rows[usize::from(row)];
+        self.current.has_begun = true;
+        if self.request.is_pipeline() && matches!(command.run, CommandHandler::Data(_)) {
+            self.add_step(|pipeline| pipeline.push(row, args));
+            return Ok(());
+        }
+        self.prepare_command();
+        match command.exec_mode {
+            _ if command.flags.blocks => {
+                self.prepare_access(command, args)?;
+                return blocked::run(self, row, args);
+            }
+            ExecMode::Direct | ExecMode::Container => {
+                self.prepare_access(command, args)?;
+                return self.run_row(command, args);
+            }
+            ExecMode::Blind => match self.run_row(command, args) {
+                Ok(()) => {
+                    self.add_plain(row, args);
+                    return Ok(());
+                }
+                Err(Stop::Command(CommandError::NeedsTransaction)) => {
+                    if !self.request.is_empty() && !self.may_extend_pipeline(args) {
+                        return Err(Stop::Wait(Suspension::Request));
+                    }
+                }
+                failed => return failed,
+            },
+            ExecMode::Read | ExecMode::BlockingPool => {
+                if self.request.is_empty() && self.read_here(command, args)? {
+                    return Ok(());
+                }
+            }
+            ExecMode::Modify | ExecMode::RangeWrite => {
+                self.prepare_access(command, args)?;
+            }
+        }
+        self.add_step(|pipeline| pipeline.push(row, args));
+        Ok(())
+    }
+
+    /// Requires the read barrier and the tracking that a command needs. `false` if it reads keys of other shards.
+    #[inline]
+    fn prepare_access(&mut self, command: &Command, args: Args<'_>) -> Result<bool, Stop> {
+        if self.is_node {
+            if self.caching.tracking.is_some() && self.store().is_sharded() {
                 self.record_reads(command, args)?;
             }
             let reads = matches!(command.exec_mode, ExecMode::Read | ExecMode::BlockingPool);
-            if reads && self.current.blocked.is_none() && !self.prepare_read(row, args)? {
-                return Ok(());
+            if reads && self.current.blocked.is_none() && !self.prepare_read(command, args)? {
+                return Ok(false);
             }
         }
         if self.caching.tracking.is_some() {
             self.record_reads(command, args)?;
         }
-        match command.exec_mode {
-            _ if command.flags.blocks => blocked::run(self, row, args),
-            ExecMode::Direct | ExecMode::Container => self.run_row(command, args),
-            ExecMode::Blind if !needs_transaction => self.run_row(command, args),
-            // The read has met expired fields, which it must delete.
-            ExecMode::Read | ExecMode::BlockingPool if needs_transaction => {
-                self.pipeline.push(row, args);
-                Ok(())
+        Ok(true)
+    }
+
+    /// Runs a read on the connection. `false` if the executor must run it, because it has met expired data, a lock or
+    /// keys of another shard.
+    #[inline]
+    fn read_here(&mut self, command: &Command, args: Args<'_>) -> Result<bool, Stop> {
+        if !self.prepare_access(command, args)? {
+            return Ok(false);
+        }
+        if command.exec_mode == ExecMode::BlockingPool {
+            self.need_acked()?;
+            self.need_blocking_pool()?;
+        }
+        match self.run_row(command, args) {
+            Ok(()) => Ok(true),
+            Err(Stop::Command(CommandError::NeedsTransaction | CommandError::Fenced(_)))
+                if matches!(command.run, CommandHandler::Data(_)) =>
+            {
+                Ok(false)
             }
-            ExecMode::Read => match self.run_row(command, args) {
-                Err(Stop::Command(CommandError::Fenced(_))) => {
-                    self.pipeline.push(row, args);
-                    Ok(())
-                }
-                done => done,
-            },
-            ExecMode::BlockingPool => {
-                self.need_acked()?;
-                self.need_blocking_pool()?;
-                self.run_row(command, args)
-            }
-            ExecMode::Modify | ExecMode::Blind | ExecMode::RangeWrite => {
-                self.pipeline.push(row, args);
-                Ok(())
-            }
+            Err(stop) => Err(stop),
         }
     }
 
@@ -721,34 +701,6 @@ impl Session {
         }
     }
 
-    // ---- pipelined plain writes -----------------------------------------------------------------
-
-    /// Submits the pending batch of plain writes.
-    ///
-    /// # Errors
-    /// The batch must wait, and is kept. Other failures become the replies of its commands.
-    #[inline]
-    pub fn flush_plain_writes(&mut self) -> Result<(), Wait> {
-        match self.plain_bytes() {
-            None => Ok(()),
-            Some(bytes) => self.flush_plain(bytes),
-        }
-    }
-
-    fn flush_plain(&mut self, bytes: usize) -> Result<(), Wait> {
-        if bytes > INLINE_WRITE_BYTES && !self.may_block {
-            return Err(Wait::BlockingPool);
-        }
-        // In a cluster two writes in flight can be reordered, so wait for the previous one.
-        if !self.are_writes_visible() {
-            return Err(Wait::Ack);
-        }
-        if self.is_plain_reserved() {
-            return Err(Wait::Reservation);
-        }
-        self.submit_plain()
-    }
-
     // ---- acknowledgements -----------------------------------------------------------------------
 
     /// Publishes pending events. Call this once the writes that caused them are acknowledged.
@@ -762,64 +714,33 @@ impl Session {
         }
     }
 
-    /// Waits for the acknowledgement of the writes that the buffered replies depend on.
+    /// Waits for the sync that the buffered replies depend on.
     pub async fn settle(&mut self) {
-        let Some(ticket) = self.take_ticket() else {
+        let Some(unsynced) = self.take_unsynced() else {
             return;
         };
-        let is_local = matches!(ticket, Ticket::Local(_));
-        if is_local && !ticket.is_acked() {
+        if !unsynced.ticket.is_acked() {
             // Let other ready connections submit their writes, so that they share the fsync.
             tokio::task::yield_now().await;
         }
-        let outcome = ticket.acked().await;
+        let synced = Ticket::Local(unsynced.ticket).acked().await;
         // The wait counts toward the client's latency, but not toward any command's time.
         self.start_clock();
-        let commit = outcome.and_then(|WriteOutcome { index, commit }| {
-            self.consistency.written = self
-                .consistency
-                .written
-                .max(Some(index).filter(|_| !is_local));
-            if !is_local && index == 0 {
-                self.record_unindexed_write();
-            }
-            commit
-        });
-        let keys = std::mem::take(&mut self.caching.writes.plain_keys);
-        let keys = self.service().store().is_sharded().then_some(keys);
-        match commit {
-            // Record the write for `NOLOOP`. A local write was already recorded when it was submitted.
-            Ok(commit) => drop(
-                self.connection
-                    .recent_writes
-                    .as_ref()
-                    .filter(|_| !is_local)
-                    .inspect(|recent_writes| recent_writes.record_keys(commit, keys)),
-            ),
-            // The error is not true of later commands, so they must not get it as their reply.
-            Err(error)
-                if !is_local
-                    && (self.is_outcome_unknown(&error) || self.has_run_since_submit()) =>
-            {
-                self.forget_unacked();
-                self.close_without_reply(&error);
-            }
-            Err(error) => {
-                self.ack_failed(&error);
-                // A failed WAL rejects all later writes. In a cluster the next write may succeed.
-                self.closing |= is_local;
-            }
+        if let Err(error) = synced {
+            self.out.bytes.truncate(unsynced.earlier_reply_bytes);
+            self.truncate_events(unsynced.earlier_events);
+            self.count_writes_as_unknown();
+            self.close_without_reply(&error.into());
         }
     }
 
-    /// Whether the outcome of a write is unknown because the leader failed. The connection then closes without a reply:
     /// Redis clients take an error reply as a definite failure, but treat a lost connection as an unknown outcome.
-    fn is_outcome_unknown(&self, error: &Error) -> bool {
-        error.code == Code::OutcomeUnknown && self.service().store().needs_read_barrier()
-    }
-
-    fn close_without_reply(&mut self, error: &Error) {
-        error.log("connection ended");
+    #[cold]
+    fn close_without_reply(&mut self, error: &CommandError) {
+        if let CommandError::Failed(error) = error {
+            error.log("connection ended");
+        }
+        self.start_clock();
         self.closing = true;
     }
 
@@ -853,14 +774,13 @@ impl Session {
     }
 
     /// Requires a read barrier, unless this node has passed one and has applied the connection's writes.
-    pub fn require_barrier(&mut self) -> CommandResult {
+    pub fn require_barrier(&mut self) -> SessionResult {
         if !self.service().store().needs_read_barrier() {
             return Ok(());
         }
         if let Some(error) = self.consistency.barrier_error.take() {
             return Err(error.into());
         }
-        self.need_acked()?;
         let sees_own_writes = self
             .consistency
             .written
@@ -868,7 +788,7 @@ impl Session {
         if self.consistency.has_read_barrier && sees_own_writes {
             return Ok(());
         }
-        Err(Wait::ReadBarrier.into())
+        Err(Stop::Wait(Suspension::ReadBarrier))
     }
 
     /// Whether `args` is a blocking command.
@@ -886,8 +806,8 @@ impl Session {
     /// A key is not in memory, and this thread must not wait for it.
     pub fn prefetch_gets(&mut self, args: Args<'_>, rest: &[u8]) -> Result<(), Wait> {
         let is_plain = self.multi.queue.is_none()
-            && self.pipeline.is_empty()
-            && !self.service().store().needs_read_barrier()
+            && self.request.is_empty()
+ && !self.is_node
             // Tracking must register a key before it is read.
             && self.caching.tracking.is_none()
             && self.can_prefetch();

@@ -19,7 +19,7 @@ use crate::queue::{Executed, Queue};
 use crate::session::{
     CommandError, CommandResult, Session, command_error, command_error_with, read_or_stop,
 };
-use crate::wait::{SessionResult, SessionWait, Stop, WaitResult};
+use crate::wait::{SessionResult, Stop, WaitResult};
 
 /// Maximum number of watched keys per connection. The connection's commands search the list, and large keys take
 /// memory.
@@ -88,7 +88,11 @@ fn watch_here(s: &mut Session, key: &[u8], may_be_overdue: bool) -> Result<Watch
     if let Some(at_ms) = deadline_ms.filter(|at_ms| store.backend.is_overdue(*at_ms))
         && !may_be_overdue
     {
-        return Err(SessionWait::Expiry(at_ms).into());
+        let backend = store.backend.clone();
+        return Err(Stop::look_up(async move {
+            backend.expire_up_to(at_ms).await;
+            WaitResult::Expiry
+        }));
     }
     let is_stream = found
         .as_ref()
@@ -109,6 +113,7 @@ fn watch_here(s: &mut Session, key: &[u8], may_be_overdue: bool) -> Result<Watch
 
 pub(crate) fn unwatch(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.connection.watched.clear();
+    s.refused.watch = false;
     s.out.ok();
     Ok(())
 }
@@ -161,7 +166,7 @@ fn start_exec(s: &mut Session) -> SessionResult {
     let Some(queue) = &s.multi.queue else {
         return Err(command_error("ERR EXEC without MULTI").into());
     };
-    if queue.failed {
+    if queue.failed || s.refused.watch {
         s.discard_transaction();
         return Err(
             command_error("EXECABORT Transaction discarded because of previous errors.").into(),
@@ -178,6 +183,12 @@ fn start_exec(s: &mut Session) -> SessionResult {
     if s.connection.watched.iter().any(|w| w.touched) {
         s.discard_transaction();
         s.out.null_array();
+        return Ok(());
+    }
+    if s.may_add_transaction(&queue.commands) {
+        let queue = s.multi.queue.take().unwrap_or_default();
+        s.discard_transaction();
+        s.add_step(|pipeline| pipeline.push_transaction(&queue.commands));
         return Ok(());
     }
     let commands = queue.commands.clone();
@@ -199,13 +210,11 @@ fn start_exec(s: &mut Session) -> SessionResult {
         .any(|(row, _)| s.table.rows[usize::from(row)].name == "time");
     let time_flag = if asks_for_time { notify::TIME } else { 0 };
     s.multi.time_micros = None;
-    Err(s
-        .start_call(|s| CommandRequest {
-            notify_flags: s.notify_flags | time_flag,
-            watched: s.connection.watched.clone(),
-            ..s.request(commands, Form::Transaction)
-        })
-        .into())
+    Err(s.start_call(|s| CommandRequest {
+        notify_flags: s.notify_flags | time_flag,
+        watched: s.connection.watched.clone(),
+        ..s.request_for(commands, Form::Transaction)
+    }))
 }
 
 /// Whether the queue contains connection or server commands.
@@ -248,7 +257,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> SessionResult {
         }
         match run {
             Ok(()) => {}
-            Err(wait @ (Stop::Command(CommandError::Wait(_)) | Stop::Session(_))) => {
+            Err(wait @ (Stop::Command(CommandError::Wait(_)) | Stop::Wait(_))) => {
                 suspended = Some((at, wait));
                 break;
             }

@@ -1,24 +1,36 @@
 //! Why a command stops before it has a reply, and what it has learned when it runs again.
 //!
-//! A command never awaits. It returns what it waits for, with the data that the wait needs. The connection waits, and
-//! runs the command again. [`Wait`] lists the waits of the data commands, and [`SessionWait`] those of this front end.
+//! A command never awaits. It returns a [`Suspension`]. The connection waits, and runs the command again.
 
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_service::access::Credentials;
+use firn_replica::transport::BoxFuture;
+use firn_service::Caller;
 use firn_service::error::Error;
 use firn_service::redis::Watched;
 use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::error::{CommandError, Wait};
 
-use crate::relay::Answers;
+/// What the connection must wait for before it runs the current command again.
+#[derive(Debug)]
+pub enum Suspension {
+    /// The outcome of the connection's request, or of the command's own call.
+    Request,
+    /// This node becoming up to date enough to serve reads.
+    ReadBarrier,
+    /// The blocking pool, the disk, or the sync of the connection's writes.
+    Service(Wait),
+    /// One of the rare waits.
+    Session(Box<SessionWait>),
+}
 
-/// A wait that this front end defines. Each begins once the connection's earlier writes are acknowledged.
+/// The rare waits. Each begins once the connection's earlier writes are acknowledged.
 #[derive(Debug)]
 pub enum SessionWait {
-    /// The check of the credentials of `AUTH` or `HELLO`.
-    Login(Credentials),
+    /// Something that the command must know, and that another task, node or shard finds out.
+    Lookup(Lookup),
     /// The time until `CLIENT PAUSE` is checked again.
     Pause(Duration),
     /// The timeout of a `WAIT` that asks for too many replicas. The command then replies without running again.
@@ -28,44 +40,34 @@ pub enum SessionWait {
         /// The reply: the number of replicas that have the connection's writes.
         acked: i64,
     },
-    /// The other nodes' answers to a question that has been sent.
-    Nodes {
-        /// The answers to come.
-        answers: Answers,
-        /// The longest wait for them.
-        limit: Option<Duration>,
-    },
-    /// The versions of these keys of a `WATCH`, from the shards that own them.
-    Versions(Vec<Vec<u8>>),
-    /// The log entry by which a key of a `WATCH` with this deadline expires, in Unix milliseconds.
-    Expiry(u64),
-    /// The last IDs of the streams of this `XREAD`, from the shards that own them.
-    StreamPositions(ArgBuffer),
     /// For a tracking client of a sharded store: the earlier invalidations, then the registration of these keys.
     Registration(Vec<Vec<u8>>),
     /// The invalidations that a tracking client's own writes cause.
     Invalidations,
-    /// The check that the client is still connected, before a blocking command that found no data is sent again.
-    BlockedRetry,
 }
 
-/// The result of the [`SessionWait`] of the same name, which the command takes when it runs again.
+/// The work of a [`SessionWait::Lookup`].
+pub struct Lookup(pub(crate) BoxFuture<'static, WaitResult>);
+
+impl fmt::Debug for Lookup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Lookup")
+    }
+}
+
+/// The result of a [`Lookup`], which the command takes when it runs again.
 #[derive(Debug)]
 pub(crate) enum WaitResult {
+    /// The user of the credentials of `AUTH` or `HELLO`.
+    Login(Result<Caller, Error>),
+    /// The other nodes' answers to a question.
     Nodes(Vec<Bytes>),
+    /// The keys of a `WATCH`, from the shards that own them.
     Versions(Result<Vec<Watched>, Error>),
+    /// An overdue key of a `WATCH` has expired.
     Expiry,
-    /// The command, with its positions fixed.
+    /// An `XREAD`, with the last IDs of its streams from the shards that own them.
     StreamPositions(Result<ArgBuffer, Error>),
-}
-
-/// What the connection must wait for before it runs the current command again.
-#[derive(Debug)]
-pub enum Suspension {
-    /// A wait that the service defines.
-    Service(Wait),
-    /// A wait that this front end defines.
-    Session(Box<SessionWait>),
 }
 
 impl From<Wait> for Suspension {
@@ -90,7 +92,14 @@ pub enum Stop {
     /// An error, or a wait that the service defines.
     Command(CommandError),
     /// A wait that this front end defines.
-    Session(Box<SessionWait>),
+    Wait(Suspension),
+}
+
+impl Stop {
+    /// Makes the command wait for `lookup`.
+    pub(crate) fn look_up(lookup: impl Future<Output = WaitResult> + Send + 'static) -> Self {
+        SessionWait::Lookup(Lookup(Box::pin(lookup))).into()
+    }
 }
 
 // Every command returns this type, so the rare waits are boxed and must not enlarge it.
@@ -117,6 +126,6 @@ impl From<Wait> for Stop {
 impl From<SessionWait> for Stop {
     #[cold]
     fn from(wait: SessionWait) -> Self {
-        Self::Session(Box::new(wait))
+        Self::Wait(wait.into())
     }
 }

@@ -213,9 +213,9 @@ impl<'a> SetOptions<'a> {
 // ---- set ----------------------------------------------------------------------------------------
 
 fn set_events(s: &mut Context, key: &[u8], expires: bool) {
-    s.event(notify::STRING, "set", key);
+    s.blind_event(notify::STRING, "set", key);
     if expires {
-        s.event(notify::GENERIC, "expire", key);
+        s.blind_event(notify::GENERIC, "expire", key);
     }
 }
 
@@ -226,9 +226,8 @@ fn blind_set(
     expires_at: Option<Expiry>,
 ) -> CommandResult {
     s.blind_put(key, value, expires_at)?;
-    s.end_plain_write();
     set_events(s, key, expires_at.is_some());
-    s.out.ok();
+    s.end_blind_write();
     Ok(())
 }
 
@@ -325,10 +324,9 @@ pub(crate) fn mset(s: &mut Context, args: Args<'_>) -> CommandResult {
     for i in 0..count {
         let key = pairs.get(2 * i);
         s.blind_put(key, pairs.get(2 * i + 1), None)?;
-        s.event(notify::STRING, "set", key);
+        set_events(s, key, false);
     }
-    s.end_plain_write();
-    s.out.ok();
+    s.end_blind_write();
     Ok(())
 }
 

@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
-use firn_api::code::Code;
 use firn_engine::SeqNo;
 use firn_store::backend::ScopedNamespace;
-use firn_store::backend::batch::Batch;
-use firn_store::backend::ticket::Ticket;
 use firn_store::budget::{COUNTED_REPLY_BYTES, Usage};
 
+use super::pending::{PlainWrites, Unsynced};
 use super::{Context, KeyEntry};
 use crate::error::Wait;
 use crate::prefetch::Prefetch;
@@ -58,17 +56,6 @@ impl Watched {
     }
 }
 
-/// Plain writes whose replies are buffered and whose batch is not submitted yet.
-#[derive(Debug, Default)]
-pub(super) struct PlainWrites {
-    pub(super) batch: Batch,
-    /// Buffer offset of their first reply, and the number of replies before it.
-    pub(super) from: (usize, u64),
-    /// The number of events before theirs.
-    pub(super) events: usize,
-    pub(super) commands: usize,
-}
-
 /// The state of a connection. In the context of a job it stays empty.
 #[derive(Debug, Default)]
 pub struct Connection {
@@ -78,19 +65,12 @@ pub struct Connection {
     pub(super) newly_touched: Vec<usize>,
     /// Records the versions that this client writes, if the front end needs them.
     pub recent_writes: Option<Arc<RecentWrites>>,
-    pub(super) plain: PlainWrites,
+    /// The plain writes that are not submitted yet.
+    pub plain: PlainWrites,
     prefetched: Prefetch,
-    pub(super) ticket: Option<Ticket>,
+    pub(super) unsynced: Option<Unsynced>,
     /// Sequence number of the client's last unacknowledged write. Its reads must see that write.
     pub(super) last_unacked: SeqNo,
-    /// Buffer offset of the first reply that waits for the ticket, and the number of replies before it.
-    pub(super) unacked: (usize, u64),
-    /// The number of replies when the last batch of plain writes was submitted.
-    pub(super) submitted_replies: u64,
-    /// The number of events of writes that were acknowledged before the ticket was taken.
-    pub(super) acked_events: usize,
-    /// See [`Context::take_failed_writes`].
-    pub(super) failed_writes: Vec<(Option<Code>, u32)>,
 }
 
 impl Context {
@@ -107,8 +87,8 @@ impl Context {
     #[inline]
     pub fn can_prefetch(&self) -> bool {
         self.txn.write_set.is_none()
-            && self.connection.ticket.is_none()
-            && self.connection.plain.commands == 0
+            && self.is_acked()
+            && self.connection.plain.batch.is_empty()
             && self.connection.prefetched.can_load()
     }
 

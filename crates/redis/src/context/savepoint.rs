@@ -16,7 +16,7 @@ pub(super) struct Savepoint {
     write_set: Option<write_set::Savepoint>,
     batch: batch::Savepoint,
     plain: batch::Savepoint,
-    plain_commands: usize,
+    plain_events: usize,
     reply_bytes: usize,
     events: usize,
     script_event_bytes: [usize; 2],
@@ -33,7 +33,7 @@ impl Context {
             write_set: self.txn.write_set.as_mut().map(|writes| writes.savepoint()),
             batch: self.txn.batch.savepoint(),
             plain: self.connection.plain.batch.savepoint(),
-            plain_commands: self.connection.plain.commands,
+            plain_events: self.connection.plain.events.len(),
             reply_bytes: self.out.bytes.len(),
             events: self.events.len(),
             script_event_bytes: self.scripts.event_bytes,
@@ -57,7 +57,10 @@ impl Context {
         }
         self.txn.batch.rollback_to(savepoint.batch);
         self.connection.plain.batch.rollback_to(savepoint.plain);
-        self.connection.plain.commands = savepoint.plain_commands;
+        self.connection
+            .plain
+            .events
+            .truncate(savepoint.plain_events);
         self.out.bytes.truncate(savepoint.reply_bytes);
         self.events.truncate(savepoint.events);
         self.scripts.event_bytes = savepoint.script_event_bytes;

@@ -70,7 +70,7 @@ impl Tier {
     fn restart(self) -> Option<CommandError> {
         match self {
             Self::EventLoop => Some(Wait::BlockingPool.into()),
-            Self::Latched => Some(Wait::Outcome.into()),
+            Self::Latched => Some(Wait::OwnThread.into()),
             Self::Dedicated => None,
         }
     }

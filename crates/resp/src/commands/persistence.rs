@@ -10,7 +10,7 @@ use firn_service::redis::blocking::{replica_wait_args, sync_wait_args};
 use crate::commands::CommandResult;
 use crate::host::Cluster;
 use crate::parse::Args;
-use crate::session::{SYNTAX, Session, Wait};
+use crate::session::{SYNTAX, Session};
 use crate::wait::{SessionResult, SessionWait};
 
 pub(crate) fn readonly(s: &mut Session, _: Args<'_>) -> CommandResult {
@@ -54,9 +54,6 @@ pub(crate) fn wait(s: &mut Session, args: Args<'_>) -> SessionResult {
     let ms = if ms == 0 { HOUR_MS } else { ms.min(HOUR_MS) };
     let mut acked = 0;
     if let Some(cluster) = s.shared.cluster.clone() {
-        if !s.is_acked() {
-            return Err(Wait::Ack.into());
-        }
         acked = acked_replicas(s, &*cluster);
         if acked >= replicas {
             s.out.int(acked);

@@ -1,4 +1,4 @@
-//! Waits for a connection's request to the executor.
+//! Waits for the outcome of a connection's request.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,6 +15,7 @@ use super::{Socket, caching};
 use crate::blocked::UnblockReason;
 use crate::pubsub::publish_all;
 use crate::session::Session;
+use crate::session::replies::Outcome;
 use firn_service::input_buffer::Peer;
 
 /// How long a blocked command may take to leave its queue after its client is gone. Then it is dropped, so that it
@@ -23,20 +24,23 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Replaces `LEAVE_TIMEOUT` for a command that has not yet made its first attempt to get data.
 const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the session's request, and hands it the result.
+/// Runs the session's call or request, and hands it the result.
 pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
-    if session.is_publishing() {
-        // Earlier notifications go first.
-        session.acked();
-        let request = session.take_request();
-        let response = Box::pin(publish_all(&session.shared, &session.client, &request)).await;
-        session.complete(request, Ok(response));
+    let queued = &session.request;
+    if queued.is_plain() {
+        Box::pin(write_plain(session)).await;
+        return Ok(());
+    }
+    let needs_executor =
+        queued.is_pipeline() && (queued.is_command_next() || !queued.is_partly_answered);
+    if !needs_executor && !session.is_waiting() {
+        Box::pin(publish_and_reply(session, Outcome::Written(0))).await;
         return Ok(());
     }
     let request = session.take_request();
     let service = session.service().clone();
     let unblock = Unblock::default();
-    let outcome = {
+    let mut outcome = {
         let mut call = pin!(service.execute(&request, &unblock));
         match poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx))).await {
             Poll::Ready(outcome) => outcome,
@@ -62,16 +66,45 @@ pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Resul
     {
         Box::pin(caching::after_blocking(session, socket, &request, response)).await?;
     }
-    let is_pipeline = !session.is_waiting();
-    let has_more = session.complete(request, outcome);
-    if is_pipeline && !session.connection.watched.is_empty() {
+    session.complete(&request, &mut outcome);
+    if session.is_waiting() {
+        session.end_call(outcome);
+        return Ok(());
+    }
+    match session.outcome_of_pipeline(request, &mut outcome) {
+        Some(outcome) if session.request.messages.is_empty() => session.reply(outcome, &[]),
+        Some(outcome) => Box::pin(publish_and_reply(session, outcome)).await,
+        None => return Ok(()),
+    }
+    if !session.connection.watched.is_empty() {
         Box::pin(session.record_created_watched_keys()).await;
     }
-    if has_more {
+    if !session.request.is_empty() {
         // The pipeline took long, so give other connections a turn.
         tokio::task::yield_now().await;
     }
     Ok(())
+}
+
+async fn write_plain(session: &mut Session) {
+    let written = session.write_plain().await;
+    let result = session.accept_plain(written);
+    if let Some(outcome) = session.outcome_of_plain(&result) {
+        publish_and_reply(session, outcome).await;
+    }
+}
+
+/// Publishes the messages that have waited for an outcome, and writes the replies.
+async fn publish_and_reply(session: &mut Session, outcome: Outcome<'_>) {
+    let count = session.request.messages_within(outcome.commands());
+    let mut published = Vec::new();
+    if count > 0 {
+        // Earlier notifications go first.
+        session.acked();
+        let messages = &session.request.messages;
+        published = publish_all(&session.shared, &session.client, messages, count).await;
+    }
+    session.reply(outcome, &published);
 }
 
 /// Whether a request may run slow scripts again and again, or queue for keys of other shards.

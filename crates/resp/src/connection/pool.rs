@@ -66,21 +66,17 @@ pub(super) async fn run(
     reason: Wait,
 ) -> io::Result<(Box<Connection>, Next)> {
     let (sink, mut parts) = mpsc::channel(1);
-    // Stream only if the first command is sure to reply, which `CLIENT REPLY` is not. Otherwise the next command's
-    // reply would be mistaken for the first.
-    let has_reply = connection.has_request
-        && connection.session.reply_mode == ReplyMode::On
-        && !connection
-            .parser
-            .args(&connection.buffer)
-            .get(0)
-            .eq_ignore_ascii_case(b"client");
+    let has_reply = if connection.session.request.is_empty() {
+        connection.has_command && connection.session.reply_mode == ReplyMode::On
+    } else {
+        connection.session.request.has_returned_read && !connection.session.request.is_silent
+    };
     let session = &mut connection.session;
     let store = session.store().clone();
     // A simulated pool has only the thread of its node, which cannot wait for the client.
     let may_stream = has_reply && !store.parts.exec.is_stepped();
     session.out.stream = may_stream.then(|| ReplyStream::new(sink, session.replies));
-    if session.is_acked() && session.plain_bytes().is_none() {
+    if session.is_acked() {
         // Publish pending events now, so that subscribers do not wait while this client reads a streamed reply.
         session.acked();
     }

@@ -213,7 +213,7 @@ impl Session {
             .uses(args)
             .filter(|(right, _)| *right == Right::Write);
         let keys: Vec<_> = written.map(|(_, key)| (self.db, key.to_vec())).collect();
-        if self.connection.recent_writes.is_some() && self.plain_bytes().is_some() {
+        if self.connection.recent_writes.is_some() && self.request.is_plain() {
             let names = keys.iter().map(|(_, key)| key.clone());
             self.caching.writes.plain_keys.extend(names);
         }

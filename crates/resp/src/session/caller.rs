@@ -6,11 +6,11 @@ use firn_service::access::{Credentials, rate_limit};
 use firn_service::redis::spec::DIAGNOSTICS;
 
 use crate::auth::{log_in_by_certificate, may_use, may_use_all};
-use crate::command::{Command, CommandHandler, allowed_for, allowed_on_sentinel};
+use crate::command::{Command, allowed_for, allowed_on_sentinel};
 use crate::parse::Args;
-use crate::session::{CommandError, CommandResult, Session, command_error, command_error_with};
+use crate::session::{CommandError, Session, command_error, command_error_with};
 use crate::tracking::options::TrackingOptions;
-use crate::wait::{SessionResult, SessionWait};
+use crate::wait::{SessionResult, Stop, WaitResult};
 
 const LOGIN_ENDED: &str = "NOAUTH The login of this connection has ended: its user was deleted or disabled, or its \
                            credential was removed. Connect and authenticate again.";
@@ -21,10 +21,10 @@ impl Session {
     /// Authenticates the connection. The first call starts the check, and the second applies its result.
     ///
     /// # Errors
-    /// [`SessionWait::Login`] while the check is pending, or wrong credentials.
+    /// A wait while the check is pending, or wrong credentials.
     pub fn log_in(&mut self, credentials: Credentials) -> SessionResult {
-        let Some(outcome) = self.login.result.take() else {
-            return Err(SessionWait::Login(credentials).into());
+        let Some(WaitResult::Login(outcome)) = self.current.wait_result.take() else {
+            return Err(self.check_credentials(credentials));
         };
         match outcome {
             Ok(caller) => {
@@ -50,14 +50,14 @@ impl Session {
         Ok(())
     }
 
-    /// Checks the credentials that [`Session::log_in`] waits for.
-    pub(crate) async fn check_credentials(&mut self, credentials: &Credentials) {
+    /// The wait for the check of credentials.
+    fn check_credentials(&self, credentials: Credentials) -> Stop {
         let from = match &self.login.rate_limit_key {
             Some(client) => client.clone(),
             None => rate_limit::Client::Identity(self.client.address.as_str().into()),
         };
         let core = self.shared.core.clone();
-        self.login.result = Some(core.login(&from, credentials).await);
+        Stop::look_up(async move { WaitResult::Login(core.login(&from, &credentials).await) })
     }
 
     /// Resets the caller to its state before `AUTH`: the certificate's user, `default`, or unauthenticated.
@@ -222,32 +222,6 @@ impl Session {
             "NOPERM User {name} has no permissions to run the '{}' command{hint}",
             command.name
         ))
-    }
-
-    /// Remembers a `SELECT` of a database in which the user has no permission.
-    #[cold]
-    pub(super) fn note_refused_select(&mut self, args: Args<'_>, error: &CommandError) {
-        let is_denied =
-            matches!(error, CommandError::Failed(error) if error.code == Code::PermissionDenied);
-        if is_denied && args.get(0).eq_ignore_ascii_case(b"select") {
-            self.login.has_refused_select = true;
-        }
-    }
-
-    /// Refuses data commands until the next `SELECT`. In Redis no key permission fails a `SELECT`, so clients send
-    /// their commands without waiting for its reply, and those would reach the previous database.
-    #[cold]
-    pub(super) fn require_selected_database(&mut self, command: &Command) -> CommandResult {
-        let selects = command.name == "select" && self.multi.queue.is_none();
-        if selects || command.name == "reset" {
-            self.login.has_refused_select = false;
-        } else if matches!(command.run, CommandHandler::Data(_)) {
-            self.fail_queue();
-            return Err(command_error(
-                "NOPERM The user has no permission in the database of the last SELECT: select another one",
-            ));
-        }
-        Ok(())
     }
 
     /// Refuses channels that the client may not use.

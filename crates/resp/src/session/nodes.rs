@@ -1,7 +1,7 @@
 //! A connection's exchanges with the other nodes of the cluster.
 //!
 //! A handler asks with [`Session::ask_nodes`] and is called again once the answers are there. Consecutive `PUBLISH`
-//! commands instead form a pipeline, so that they share one round trip. So do those of a transaction.
+//! commands instead join the request, so that they share one round trip. So do those of a transaction.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,14 +13,13 @@ use super::{Session, command_error};
 use crate::auth::may_use;
 use crate::command::{Command, CommandHandler};
 use crate::parse::Args;
-use crate::relay::Answers;
 use crate::relay::wire::{self, Item, Messages};
-use crate::wait::{SessionResult, SessionWait, Stop, WaitResult};
+use crate::wait::{SessionResult, Stop, WaitResult};
 
 /// How long a silent node delays a `SCAN` that has come with the cursor of another node.
 const CURSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn is_publish(command: &Command) -> bool {
+pub(super) fn is_publish(command: &Command) -> bool {
     matches!(command.name, "publish" | "spublish")
 }
 
@@ -39,7 +38,15 @@ impl Session {
         let relay = self.shared.data().relay.as_ref();
         let answers = relay.map(|relay| relay.send(item));
         let answers = answers.unwrap_or_default();
-        SessionWait::Nodes { answers, limit }.into()
+        let notifications = self.shared.notifications.clone();
+        Stop::look_up(async move {
+            let answers = answers.collect(limit).await;
+            // The question may have come from `CONFIG SET notify-keyspace-events`.
+            if limit.is_none() {
+                notifications.wait_for_collection().await;
+            }
+            WaitResult::Nodes(answers)
+        })
     }
 
     /// Takes the answers to the current command's question, if it has asked one.
@@ -62,16 +69,6 @@ impl Session {
         }
     }
 
-    /// Waits for the answers to the current command's question.
-    pub(crate) async fn wait_for_answers(&mut self, answers: Answers, limit: Option<Duration>) {
-        let answers = answers.collect(limit).await;
-        // The question may have come from `CONFIG SET notify-keyspace-events`.
-        if limit.is_none() {
-            self.shared.notifications.wait_for_collection().await;
-        }
-        self.current.wait_result = Some(WaitResult::Nodes(answers));
-    }
-
     /// Fetches the cursor of a `SCAN` if another node has issued it. A cluster client changes its node whenever it
     /// refreshes its slot map, because each node names itself as the master.
     pub(super) fn fetch_cursor(&mut self, args: Args<'_>) -> SessionResult {
@@ -86,19 +83,6 @@ impl Session {
         let after = after.ok_or(command_error("ERR invalid cursor"))?;
         self.shared.core.redis().cursors().adopt(cursor, after);
         Ok(())
-    }
-
-    /// Starts a pipeline of `PUBLISH` commands with the current one.
-    pub(crate) fn start_publishing(&mut self, args: Args<'_>) {
-        if let Some(row) = self.table.find(args.get(0)) {
-            self.pipeline.push(row, args);
-        }
-    }
-
-    /// Whether the pipeline has `PUBLISH` commands. It then has no others.
-    pub(crate) fn is_publishing(&self) -> bool {
-        let first = self.pipeline.rows().next();
-        first.is_some_and(|(row, _)| is_publish(&self.table.rows[usize::from(row)]))
     }
 
     /// Prepares a connection or server command of a committed transaction. `rest` is that command and all later ones.

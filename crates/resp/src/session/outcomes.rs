@@ -2,17 +2,98 @@
 //!
 //! A command that succeeds or fails by the client's mistake is only tallied, by its row. A *fault* is an error for
 //! which the server is responsible. It is tallied like the others, noted beside them, and counted under its own code.
-//!
-//! A write has its reply before it is acknowledged. If it then fails, only the number of replaced replies is known. The
-//! totals of each code are exact, but in a pipeline of different commands the label `op` may be that of a neighbour.
 
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_service::redis::context::CallStats;
 
-use super::Session;
+use super::{Session, calls_of, runs_in_multi};
+use crate::parse::Args;
 
 impl Session {
+    /// Records one call for `INFO`, the slow log and client-side caching, and for monitors if it `is_monitored`.
+    pub(super) fn account(
+        &mut self,
+        call: CallStats,
+        args: Args<'_>,
+        elapsed: Duration,
+        is_monitored: bool,
+    ) {
+        let command = &self.table.rows[usize::from(call.row)];
+        let has_run = call.refused == 0;
+        let has_failed = call.ok == 0;
+        let lookups = &mut self.context.lookups;
+        let mut counters = self.stats.counters.lock();
+        let is_tracked = has_run && self.shared.stats.tracks_latency();
+        counters.record(call, is_tracked.then_some(elapsed));
+        if has_run && !is_tracked {
+            counters.add_time(call.row, elapsed);
+        }
+        counters.hits += std::mem::take(&mut lookups.hits);
+        counters.misses += std::mem::take(&mut lookups.misses);
+        drop(counters);
+        // A malformed or forbidden command may have secrets in unexpected places.
+        let is_shown = || {
+            let is_queued = self.multi.queue.is_some() && !runs_in_multi(command);
+            command.accepts_arity(args.len()) && (has_run || !is_queued) && self.may_run(call.row)
+        };
+        if self.shared.monitors.any() && is_monitored && is_shown() {
+            self.feed_monitors(command, args, has_failed);
+        }
+        let slow_log = &self.shared.slow_log;
+        if elapsed.as_micros() >= u128::from(slow_log.threshold()) && is_shown() {
+            slow_log.add(&self.shared, &self.client, args, has_failed, elapsed);
+        }
+        if command.flags.writes && !has_failed {
+            self.record_writes(command, args);
+        }
+        if self.caching.tracking.is_some() {
+            self.caching.reads.registered.clear();
+            self.reset_caching_override(command);
+        }
+    }
+
+    /// Counts the last reply, which begins at `start`, if it is an error. Returns whether it is.
+    #[inline]
+    pub(super) fn count_error_reply(&self, start: usize) -> bool {
+        let is_error = self.out.bytes.get(start) == Some(&b'-');
+        if is_error {
+            self.stats
+                .counters
+                .lock()
+                .record_error_reply(&self.out.bytes[start..]);
+        }
+        is_error
+    }
+
+    /// Counts a command that `EXEC` has run, given its reply. Its time counts for `EXEC`.
+    pub(crate) fn count_queued(&self, row: u16, reply: &[u8]) {
+        let failed = reply.starts_with(b"-");
+        let mut counters = self.stats.counters.lock();
+        counters.record(calls_of(row, true, failed), None);
+        if failed {
+            counters.record_error_reply(reply);
+        }
+    }
+
+    /// Counts calls for the metrics.
+    #[inline]
+    pub(super) fn tally(&mut self, new: CallStats) {
+        match self
+            .stats
+            .counts
+            .iter_mut()
+            .find(|calls| calls.row == new.row)
+        {
+            Some(calls) => {
+                calls.ok += new.ok;
+                calls.bad += new.bad;
+            }
+            None => self.stats.counts.push(new),
+        }
+    }
+
     /// Notes that the command in `row`, which is tallied as failed, had a fault.
     #[cold]
     pub(super) fn record_fault(&mut self, row: u16, code: Code) {
@@ -31,7 +112,7 @@ impl Session {
     pub(crate) fn count_commands(&mut self, started_at: Option<Duration>) {
         let excluded = std::mem::take(&mut self.stats.excluded);
         let elapsed = started_at.map(|at| self.stats.clock.saturating_sub(at + excluded));
-        if !self.stats.faults.is_empty() || self.has_failed_writes() {
+        if !self.stats.faults.is_empty() {
             self.count_faults(elapsed);
         }
         self.shared.count_calls(&mut self.stats.counts, elapsed);
@@ -47,18 +128,17 @@ impl Session {
                 self.shared.count_failures(row, code.name(), 1, elapsed);
             }
         }
-        let failed_writes = self.take_failed_writes();
-        let rows = &self.table.rows;
-        let counts = &mut self.stats.counts;
-        // The writes were tallied as successes, and so were the reads that followed them.
-        counts.sort_by_key(|calls| !rows[usize::from(calls.row)].flags.writes);
-        for (code, mut left) in failed_writes {
-            let label = code.map_or("error", Code::name);
-            for calls in counts.iter_mut() {
-                let taken = calls.ok.min(left);
-                calls.ok -= taken;
-                left -= taken;
-                self.shared.count_failures(calls.row, label, taken, elapsed);
+    }
+
+    /// After a failed sync: counts the writes whose replies were not sent as faults.
+    #[cold]
+    pub(super) fn count_writes_as_unknown(&mut self) {
+        for calls in &mut self.stats.counts {
+            let command = &self.table.rows[usize::from(calls.row)];
+            if command.flags.writes || command.name == "exec" {
+                let count = std::mem::take(&mut calls.ok);
+                self.shared
+                    .count_failures(calls.row, Code::OutcomeUnknown.name(), count, None);
             }
         }
     }

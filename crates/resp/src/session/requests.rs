@@ -1,30 +1,21 @@
-//! A connection's requests to the executor.
+//! Submits the connection's [request](crate::request), and applies its result to the connection's state.
 //!
-//! Consecutive read-modify-write commands are collected in a pipeline, and are sent as one request. Blind writes and
-//! point reads are added only to a pipeline that already has commands. `EXEC` and blocking commands are requests of
-//! their own: the handler starts the request and returns [`Wait::Outcome`]. When the response arrives, the handler is
-//! called again and takes it.
+//! A blocking command, and an `EXEC` that cannot be a step of a pipeline, is a *call*: a request of its own. Its handler
+//! starts the call and returns [`Suspension::Request`]. It runs again when the result is there, and replies from it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use firn_engine::SeqNo;
 use firn_service::Core;
-use firn_service::redis::error::strip_fault_tag;
+use firn_service::error::Error;
 use firn_service::redis::event::{Event, notify};
-use firn_service::redis::spec::ExecMode;
 use firn_service::redis::{CommandList, CommandRequest, CommandResponse, Form};
+use firn_service::store::ticket::Ticket;
+use firn_service::store::write::Receipt;
 
-use super::{
-    CommandError, MAX_BATCH_BYTES, Outcome, PendingCall, ReplyMode, Session, Wait, calls_of,
-};
-use crate::command::CommandHandler;
-use crate::parse::Args;
-
-/// Maximum number of commands in a pipeline.
-const MAX_PIPELINE_COMMANDS: usize = 1_024;
-/// A connection keeps the memory of a pipeline of up to this many bytes.
-const KEPT_PIPELINE_BYTES: usize = 4 << 10;
+use super::replies::Outcome;
+use super::{CallResult, CommandError, PendingCall, Session, Wait};
+use crate::wait::{Stop, Suspension};
 
 impl Session {
     /// The classes of events that commands must collect.
@@ -35,62 +26,157 @@ impl Session {
             | when(self.tracks_reads(), notify::READ)
     }
 
-    /// Adds a command to the pipeline, if it passes the usual checks and the connection needs no per-command work such
-    /// as tracking. Returns whether it was added.
-    pub(super) fn join_pipeline(&mut self, args: Args<'_>) -> bool {
-        let Some(row) = self.table.find(args.get(0)) else {
-            return false;
-        };
-        let command = &self.table.rows[usize::from(row)];
-        let fits = match command.exec_mode {
-            _ if self.is_publishing() => self.may_publish(command, args),
-            _ if !matches!(command.run, CommandHandler::Data(_)) => false,
-            ExecMode::Modify | ExecMode::Blind => !command.flags.blocks,
-            // Other reads may be large, and stream their replies.
-            ExecMode::Read => command.flags.is_fast,
-            _ => false,
-        };
-        let joins = fits
-            && command.accepts_arity(args.len())
-            && !args.get(0).contains(&b'|')
-            && self.pipeline.len() < MAX_PIPELINE_COMMANDS
-            && self.pipeline.size() + args.size() <= MAX_BATCH_BYTES
-            && self.reply_mode == ReplyMode::On
-            && self.caching.tracking.is_none()
-            && self.connection.watched.is_empty()
-            && self.may_run(row)
-            && !self.is_login_outdated()
-            && !self.shared.pause.is_on()
-            && !self.shared.core.redis().is_full()
-            && self
-                .login
-                .rate_limit_key
-                .as_ref()
-                .is_none_or(|client| self.shared.core.admit(client).is_ok());
-        if joins {
-            self.client.record_command(row);
-            self.pipeline.push(row, args);
-        }
-        joins
-    }
-
-    /// Submits the pipeline or the batch of plain writes.
+    /// Ends the request, if there is one and it needs no wait.
     ///
     /// # Errors
     /// The event to wait for before this method is called again.
     #[inline]
-    pub fn flush_writes(&mut self) -> Result<(), Wait> {
-        if self.pipeline.is_empty() {
-            self.flush_plain_writes()
-        } else if self.are_writes_visible() {
-            Err(Wait::Outcome)
+    pub(crate) fn submit(&mut self) -> Result<(), Suspension> {
+        if self.request.is_empty() {
+            return Ok(());
+        }
+        if self.request.is_plain() && !self.is_node {
+            return self.submit_plain();
+        }
+        Err(Suspension::Request)
+    }
+
+    fn submit_plain(&mut self) -> Result<(), Suspension> {
+        let Some(written) = self.try_write_plain() else {
+            return Err(Suspension::Request);
+        };
+        let result = self.accept_plain(written);
+        let Some(outcome) = self.outcome_of_plain(&result) else {
+            // The connection looks at `closing` after each wait.
+            return Err(Wait::Ack.into());
+        };
+        self.reply(outcome, &[]);
+        Ok(())
+    }
+
+    /// Applies the result of the plain batch to the connection's state.
+    #[inline]
+    pub(crate) fn accept_plain(
+        &mut self,
+        written: Result<Receipt, Error>,
+    ) -> Result<(), CommandError> {
+        let receipt = match written {
+            Ok(receipt) => receipt,
+            Err(error) => {
+                self.discard_plain();
+                return Err(error.into());
+            }
+        };
+        if let Some(recent_writes) = &self.context.connection.recent_writes {
+            let keys = std::mem::take(&mut self.caching.writes.plain_keys);
+            recent_writes.record_keys(receipt.commit, self.store().is_sharded().then_some(keys));
+        }
+        if let Some(ticket) = receipt.ack {
+            self.wait_for_ticket(ticket);
+        } else if receipt.index.is_some() {
+            self.consistency.written = self.consistency.written.max(receipt.index);
         } else {
-            Err(Wait::Ack)
+            self.record_unindexed_write();
+        }
+        self.confirm_plain();
+        Ok(())
+    }
+
+    /// The outcome of the plain batch. If it is unknown, abandons the request.
+    #[inline]
+    pub(crate) fn outcome_of_plain<'a>(
+        &mut self,
+        result: &'a Result<(), CommandError>,
+    ) -> Option<Outcome<'a>> {
+        match result {
+            Ok(()) => Some(Outcome::Written(self.request.plain_count)),
+            Err(error) => self.outcome_of_error(self.request.plain_count, error),
         }
     }
 
+    /// The same for a pipeline, which gets its commands back. Applies a response to the connection's state.
+    #[inline]
+    pub(crate) fn outcome_of_pipeline<'a>(
+        &mut self,
+        sent: Arc<CommandRequest>,
+        result: &'a mut CallResult,
+    ) -> Option<Outcome<'a>> {
+        self.request.commands = Arc::unwrap_or_clone(sent).commands;
+        match result {
+            Ok(response) => {
+                self.accept(response);
+                self.request.is_shard_by_shard |= response.is_shard_by_shard;
+                Some(Outcome::Ran(response))
+            }
+            Err(error) => {
+                self.request.is_shard_by_shard = true;
+                let commands = &self.request.commands;
+                let count = if error.is_for_first_command() {
+                    commands.step_end(0)
+                } else {
+                    commands.len()
+                };
+                self.outcome_of_error(count, error)
+            }
+        }
+    }
+
+    #[cold]
+    fn outcome_of_error<'a>(
+        &mut self,
+        count: usize,
+        error: &'a CommandError,
+    ) -> Option<Outcome<'a>> {
+        if error.is_outcome_unknown() {
+            self.abandon_request(error);
+            return None;
+        }
+        Some(Outcome::Refused(count, error))
+    }
+
+    /// Runs the read that the executor has left to the connection, because its reply may have to stream.
+    ///
+    /// # Errors
+    /// The event to wait for before this method is called again.
+    #[cold]
+    pub(crate) fn run_returned_read(&mut self) -> Result<(), Suspension> {
+        let read = self.request.commands.slice(0..1);
+        let row = read.row(0);
+        let (_, args) = read.get(0);
+        let before = self.out.bytes.len();
+        self.prepare_command();
+        match self.read_here(&self.table.rows[usize::from(row)], args) {
+            Ok(true) => {}
+            // Reading ahead on the pool would look at the input, not at this command.
+            Err(Stop::Command(CommandError::Wait(Wait::Disk))) => {
+                return Err(Wait::BlockingPool.into());
+            }
+            Err(Stop::Command(CommandError::Wait(wait))) => return Err(wait.into()),
+            Err(Stop::Wait(wait)) => return Err(wait),
+            Ok(false) => {
+                self.request.has_returned_read = false;
+                return Ok(());
+            }
+            Err(Stop::Command(error)) => self.fail(row, error),
+        }
+        let has_failed = self.count_error_reply(before);
+        if self.request.is_silent {
+            self.out.bytes.truncate(before);
+        }
+        self.replies += 1;
+        let elapsed = self
+            .store()
+            .clock()
+            .monotonic()
+            .saturating_sub(self.stats.clock);
+        self.account_deferred(row, args, has_failed, elapsed);
+        self.request.take_slot(1);
+        self.request.remove_answered(1);
+        Ok(())
+    }
+
     /// A request with this connection's state.
-    pub(crate) fn request(&self, commands: CommandList, form: Form) -> CommandRequest {
+    pub(crate) fn request_for(&self, commands: CommandList, form: Form) -> CommandRequest {
         CommandRequest {
             form,
             db: self.db,
@@ -100,24 +186,22 @@ impl Session {
             at_least: self.consistency.written,
             is_stale: self.read_point().0,
             is_fresh: self.consistency.has_read_barrier,
+            is_shard_by_shard: self.request.is_shard_by_shard,
             ..CommandRequest::of(commands)
         }
     }
 
-    /// Starts the request of the current command. Returns the [`Wait`] that its handler must return as an error.
-    pub(crate) fn start_call(
-        &mut self,
-        make: impl FnOnce(&Self) -> CommandRequest,
-    ) -> CommandError {
-        if !self.are_writes_visible() {
-            return Wait::Ack.into();
+    /// Starts the call of the current command. Returns the wait that its handler must return as an error.
+    pub(crate) fn start_call(&mut self, make: impl FnOnce(&Self) -> CommandRequest) -> Stop {
+        // Otherwise the handler runs again when the earlier commands have their replies.
+        if self.request.is_empty() {
+            self.current.waiting = Some(PendingCall::New(Arc::new(make(self))));
         }
-        self.current.waiting = Some(PendingCall::New(Arc::new(make(self))));
-        Wait::Outcome.into()
+        Stop::Wait(Suspension::Request)
     }
 
     /// Takes the result of the current command's request, if it has made one. The replies are left to the caller.
-    pub(crate) fn take_outcome(&mut self) -> Option<Outcome> {
+    pub(crate) fn take_outcome(&mut self) -> Option<CallResult> {
         let PendingCall::Done(outcome) = self.current.waiting.take()? else {
             return None;
         };
@@ -138,7 +222,7 @@ impl Session {
         self.current.waiting.is_some()
     }
 
-    /// Takes the request that [`Wait::Outcome`] waits for.
+    /// Takes the call or the pipeline that [`Suspension::Request`] waits for.
     pub fn take_request(&mut self) -> Arc<CommandRequest> {
         if let Some(PendingCall::New(request)) = self
             .current
@@ -148,13 +232,14 @@ impl Session {
         {
             return request;
         }
-        let commands = std::mem::take(&mut self.pipeline);
-        Arc::new(self.request(commands, Form::Pipeline))
+        let commands = std::mem::take(&mut self.request.commands);
+        Arc::new(self.request_for(commands, Form::Pipeline))
     }
 
-    /// Records the result of a request. Returns whether commands of the pipeline are left.
-    pub fn complete(&mut self, request: Arc<CommandRequest>, mut outcome: Outcome) -> bool {
-        if let Ok(response) = &mut outcome
+    /// Makes up for what a response lacks if it comes from another node.
+    #[inline]
+    pub(crate) fn complete(&mut self, request: &CommandRequest, outcome: &mut CallResult) {
+        if let Ok(response) = outcome
             && response.durations.is_empty()
             && self.current.blocked.is_none()
         {
@@ -174,81 +259,16 @@ impl Session {
         {
             self.record_unindexed_write();
         }
-        if let Some(call) = &mut self.current.waiting {
-            *call = PendingCall::Done(Box::new(outcome));
-            return false;
-        }
-        let mut commands = Arc::unwrap_or_clone(request).commands;
-        let completed = match outcome {
-            Ok(response) => self.reply_to_pipeline(&commands, response),
-            Err(error) => self.fail_pipeline(&commands, &error),
-        };
-        if completed < commands.len() || commands.size() <= KEPT_PIPELINE_BYTES {
-            commands.remove_first(completed);
-            self.pipeline = commands;
-        }
-        !self.pipeline.is_empty()
     }
 
-    /// Writes the replies of a pipeline, and returns their number.
-    fn reply_to_pipeline(
-        &mut self,
-        commands: &CommandList,
-        mut response: CommandResponse,
-    ) -> usize {
-        self.accept(&mut response);
-        let mut from = 0;
-        for (at, ((row, args), &end)) in commands.rows().zip(&response.ends).enumerate() {
-            let before = self.out.bytes.len();
-            let reply = &response.reply[from..end];
-            self.out.bytes.extend_from_slice(reply);
-            let elapsed = response.durations.get(at).copied().unwrap_or_default();
-            let failed = reply.starts_with(b"-");
-            if failed && let Some(code) = strip_fault_tag(&mut self.out, before) {
-                self.record_fault(row, code);
-            }
-            self.finish(row, args, before, failed, Some(elapsed));
-            self.stats.clock += elapsed;
-            from = end;
-        }
-        response.ends.len()
-    }
-
-    /// Handles a pipeline that wrote nothing, or whose outcome is unknown. Returns how many commands have ended.
-    fn fail_pipeline(&mut self, commands: &CommandList, error: &CommandError) -> usize {
-        let mut reply = firn_service::redis::reply::ReplyBuffer::new();
-        match error {
-            CommandError::Failed(error) if self.is_outcome_unknown(error) => {
-                self.close_without_reply(error);
-                self.start_clock();
-                for (row, _) in commands.rows() {
-                    self.tally(calls_of(row, true, true));
-                    self.record_fault(row, error.code);
-                }
-                return commands.len();
-            }
-            error => error.write_to(&mut reply),
-        }
-        let failed = if error.is_for_first_command() {
-            1
-        } else {
-            commands.len()
-        };
-        let fault = error.fault();
-        for (row, args) in commands.rows().take(failed) {
-            if let Some(code) = fault {
-                self.record_fault(row, code);
-            }
-            let before = self.out.bytes.len();
-            self.out.bytes.extend_from_slice(&reply.bytes);
-            self.finish(row, args, before, true, Some(Duration::ZERO));
-        }
-        failed
+    /// Keeps the result of a call for its handler.
+    pub(crate) fn end_call(&mut self, result: CallResult) {
+        self.current.waiting = Some(PendingCall::Done(Box::new(result)));
     }
 
     /// Applies a response to the connection's state. The caller must write the response's replies next.
     fn accept(&mut self, response: &mut CommandResponse) {
-        if let Some(ticket) = response.ack.take() {
+        if let Some(Ticket::Local(ticket)) = response.ack.take() {
             self.wait_for_ticket(ticket);
         }
         if let (Some(recent_writes), Some(commit)) =

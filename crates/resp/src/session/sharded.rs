@@ -6,16 +6,15 @@
 use firn_service::redis::Watched;
 use firn_service::redis::spec::ExecMode;
 
-use super::{CommandError, Session};
-use crate::command::CommandHandler;
+use super::Session;
+use crate::command::{Command, CommandHandler};
 use crate::parse::Args;
-use crate::wait::{SessionWait, Stop, WaitResult};
+use crate::wait::{Stop, WaitResult};
 
 impl Session {
-    /// Prepares a read on a cluster node. Returns `false` if the command has joined the pipeline instead.
+    /// Prepares a read on a cluster node. Returns `false` if the command must join the pipeline instead.
     #[inline]
-    pub(super) fn prepare_read(&mut self, row: u16, args: Args<'_>) -> Result<bool, CommandError> {
-        let command = &self.table.rows[usize::from(row)];
+    pub(super) fn prepare_read(&mut self, command: &Command, args: Args<'_>) -> Result<bool, Stop> {
         if command.name == "watch" {
             return Ok(true);
         }
@@ -31,7 +30,6 @@ impl Session {
                 }
             };
             if is_routed && !command.flags.blocks {
-                self.pipeline.push(row, args);
                 return Ok(false);
             }
         }
@@ -57,16 +55,12 @@ impl Session {
             return Ok(Some(versions?));
         }
         let keys = keys.iter().map(<[u8]>::to_vec).collect();
-        Err(SessionWait::Versions(keys).into())
-    }
-
-    /// Gets the versions that [`Session::versions_in_shards`] waits for.
-    pub(crate) async fn ask_for_versions(&mut self, keys: Vec<Vec<u8>>) {
         let service = self.service().clone();
         let ns = self.ns.clone();
-        let versions = service.coordinator().watch_over_shards(&ns, keys).await;
         // The transaction must not see an older state than these versions.
         self.consistency.has_read_barrier = false;
-        self.current.wait_result = Some(WaitResult::Versions(versions));
+        Err(Stop::look_up(async move {
+            WaitResult::Versions(service.coordinator().watch_over_shards(&ns, keys).await)
+        }))
     }
 }

@@ -345,12 +345,16 @@ async fn a_failed_log_fails_requests_and_tasks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_fails_after_its_reply_was_buffered_is_counted_as_a_fault() {
+async fn a_write_whose_sync_fails_gets_no_reply_and_is_counted_as_a_fault() {
     let faulty = Faulty::start(false).await;
     let address = faulty.server.resp.unwrap();
     faulty.fs.add_rule(Rule::new(Fault::Io).on(OpKind::Sync));
-    // The first write fails in its fsync, and the others when they are submitted.
-    for lines in [&["SET a v"][..], &["SET a v", "SET b v"], &["INCR n"]] {
+    // Recovery may apply this write, so an error would not be true.
+    let mut first = Resp::connect(address).await;
+    first.send(b"SET a v\r\n").await;
+    assert_eq!(first.next().await, None);
+    // The others are refused.
+    for lines in [&["SET a v", "SET b v"][..], &["INCR n"]] {
         for reply in Resp::connect(address).await.pipeline(lines).await {
             assert!(reply.error().starts_with("ERR"));
         }
@@ -362,7 +366,10 @@ async fn a_write_that_fails_after_its_reply_was_buffered_is_counted_as_a_fault()
     assert_eq!(sum(&commands, "firn_requests_total"), 4.0, "{commands}");
     let has_code = |code: &str| commands.contains(&format!("code=\"{code}\""));
     assert!(
-        has_code("log_poisoned") && !has_code("ok") && !has_code("error"),
+        has_code("outcome_unknown")
+            && has_code("log_poisoned")
+            && !has_code("ok")
+            && !has_code("error"),
         "{commands}"
     );
 }

@@ -23,6 +23,7 @@ mod member_health;
 mod memory;
 mod nodes;
 mod permissions;
+mod pipelines;
 mod pubsub;
 mod scripts;
 mod sentinel;

@@ -125,7 +125,7 @@ impl Backend {
 
     /// Writes a batch in one step, unless this store has to wait for the disk or for the outcome of a write.
     #[inline]
-    pub(crate) fn write_now(&self, batch: &mut Batch, mode: WriteMode) -> Option<Result<Receipt>> {
+    pub fn write_now(&self, batch: &mut Batch, mode: WriteMode) -> Option<Result<Receipt>> {
         match self {
             Self::Local {
                 db,

@@ -3,9 +3,12 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use firn_engine::{Commit, SeqNo};
 use firn_redis::context::Context;
-use firn_redis::error::Wait;
 use firn_redis::spec::{DataHandler, Table};
+use firn_store::backend::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
+use firn_store::error::{Error, Result};
+use firn_store::store::write::Versions;
 
 use crate::service::Service;
 
@@ -36,19 +39,41 @@ impl ConnectionContext {
         self.service = service;
     }
 
-    /// Submits the plain writes. If they fail, the error replaces their replies.
+    /// Writes the plain batch to the owners of its keys. The receipt has a log index only without shards, and versions
+    /// only if one shard has written the batch.
     ///
     /// # Errors
-    /// The writes stay pending, for [`Context::submit_plain_in_turn`].
-    pub fn submit_plain(&mut self) -> Result<(), Wait> {
+    /// The code says whether the batch may have been applied.
+    pub async fn write_plain(&mut self) -> Result<Receipt> {
         let store = self.service.store();
-        self.context.submit_plain_with(|batch, durability| {
-            if store.is_sharded() {
-                let committer = &self.service.shards().committer;
-                Ok(committer.submit_to_shards(std::mem::take(batch)))
-            } else {
-                store.backend.submit(batch, durability)
+        let kept = &mut self.context.connection.plain.batch;
+        if !store.is_sharded() {
+            let executor = store.executor();
+            executor.reservations.admit(kept, None).await;
+            let mode = WriteMode::plain(
+                self.context.durability,
+                kept.encoded_len() > INLINE_WRITE_BYTES,
+            );
+            let mut batch = Some(std::mem::take(kept));
+            let written = executor.write(&mut batch, mode).await;
+            *kept = batch.unwrap_or_default();
+            // A fence means that the store has become sharded.
+            if !written.as_ref().is_err_and(Error::is_fenced) {
+                return written;
             }
+        }
+        let committer = &self.service.shards().committer;
+        let commit = match Box::pin(committer.write_to_shards(std::mem::take(kept))).await? {
+            Versions::Consecutive(commit) => commit,
+            Versions::ByOperation(_) => Commit {
+                first: SeqNo::ZERO,
+                last: SeqNo::ZERO,
+            },
+        };
+        Ok(Receipt {
+            commit,
+            index: None,
+            ack: None,
         })
     }
 }

@@ -1,0 +1,125 @@
+//! A command that sets the connection's state succeeds, or fails whatever depends on it.
+//!
+//! Clients send their next commands without waiting for its reply, and some only log an error.
+//!
+//! | The command | Then |
+//! |---|---|
+//! | needs nothing but the connection | neither the rate limit nor the node's state refuses it |
+//! | is a `WATCH` that fails | the next `EXEC` is aborted |
+//! | is a `SELECT` or `MULTI` that the user may not run | its commands are refused too |
+//! | fails for a reason that may pass | the connection closes after the error, so that the client sets it up again |
+//! | has bad arguments | it changes nothing, as in Redis |
+
+use firn_api::code::Code;
+use firn_service::redis::args::integer;
+
+use super::{CommandError, CommandResult, Session, command_error};
+use crate::command::{Command, CommandHandler};
+use crate::parse::Args;
+
+/// The refused commands on which later ones depend.
+#[derive(Debug, Default)]
+pub(crate) struct Refused {
+    /// Until a `SELECT` succeeds.
+    select: bool,
+    /// Until `EXEC` or `DISCARD`.
+    multi: bool,
+    /// Until the keys would have been unwatched.
+    pub(crate) watch: bool,
+}
+
+impl Refused {
+    /// Whether commands must be checked with [`Session::require_requested_state`].
+    #[inline]
+    pub(super) fn any(&self) -> bool {
+        self.select || self.multi
+    }
+}
+
+fn database_of(args: Args<'_>) -> Option<usize> {
+    usize::try_from(integer(args.get(1))?).ok()
+}
+
+impl Session {
+    /// Whether a command only sets the connection's state, at no more cost than its refusal.
+    #[cold]
+    pub(super) fn is_always_accepted(&self, command: &Command, args: Args<'_>) -> bool {
+        match command.name {
+            "multi" | "discard" | "reset" => true,
+            _ if self.multi.queue.is_some() => false,
+            "unwatch" | "readonly" | "readwrite" | "firn.durability" | "client|reply"
+            | "client|caching" => true,
+            "select" => database_of(args).is_some_and(|index| self.database(index).is_some()),
+            _ => false,
+        }
+    }
+
+    /// Makes what depends on a failed command fail too.
+    #[cold]
+    pub(super) fn fail_dependents(&mut self, row: u16, args: Args<'_>, error: &CommandError) {
+        let Some(command) = self.table.rows.get(usize::from(row)) else {
+            return;
+        };
+        if command.name == "exec" || command.name == "discard" && command.accepts_arity(args.len())
+        {
+            self.refused.multi = false;
+            if self.multi.queue.is_some() {
+                self.discard_transaction();
+            }
+        }
+        // Inside `MULTI`, the whole transaction has failed.
+        if self.multi.queue.is_some() || !command.accepts_arity(args.len()) {
+            return;
+        }
+        let code = match error {
+            CommandError::Failed(error) => Some(error.code),
+            _ => None,
+        };
+        let is_logged_in = !self.caller().is_unauthenticated();
+        let is_denied = code == Some(Code::PermissionDenied) || !self.may_run(row);
+        match command.name {
+            "select" | "multi" | "watch" if !self.store().access().is_loaded() => {
+                self.closing = true
+            }
+            // Without a login, the later commands are refused anyway.
+            _ if !is_logged_in => {}
+            "watch" => self.refused.watch = true,
+            "multi" => self.refused.multi |= is_denied,
+            "select" if is_denied => self.refused.select = database_of(args) != Some(self.db),
+            "select" | "auth" | "hello" | "client|tracking" => {
+                self.closing |= code.is_some() && !is_denied
+            }
+            _ => {}
+        }
+    }
+
+    /// Refuses a command that would run in the wrong database, or outside its transaction.
+    #[cold]
+    pub(super) fn require_requested_state(&mut self, command: &Command) -> CommandResult {
+        let is_data = matches!(command.run, CommandHandler::Data(_));
+        let selects = command.name == "select" && self.multi.queue.is_none();
+        if self.refused.multi && (is_data || command.group == "pubsub") {
+            return Err(command_error(
+                "NOPERM The user may not run the MULTI that precedes this command: send DISCARD to go on without it",
+            ));
+        }
+        if self.refused.select && !selects && (is_data || command.name == "watch") {
+            self.fail_queue();
+            return Err(command_error(
+                "NOPERM The user has no permission in the database of the last SELECT: select another one",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Ends the refusals that a command replaces by its success.
+    #[cold]
+    pub(super) fn end_refusals(&mut self, command: &Command) {
+        match command.name {
+            "reset" => self.refused = Refused::default(),
+            "multi" => self.refused.multi = false,
+            "select" if self.multi.queue.is_none() => self.refused.select = false,
+            _ => {}
+        }
+    }
+}
