@@ -9,6 +9,7 @@ use clap::Args;
 use firn_import::entry::now_ms;
 use firn_import::redis::digest::{NOT_READ, Summarized, Summarizer, Summary, WholeSource};
 use firn_import::redis::export::HELD_EXPIRY;
+use firn_import::redis::identity::{TargetKeys, require_other_keys};
 use firn_import::redis::rdb::Databases;
 use firn_io::clock::{Clock as _, SystemClock};
 use firn_service::redis::import::held;
@@ -70,9 +71,10 @@ struct Pair<'a> {
 type Differences = BTreeMap<Vec<u8>, String>;
 
 pub(crate) fn run(args: &CompareArgs) -> Result<()> {
-    let (source, databases) = args.source.source(&args.url, args.db, &args.store)?;
-    let mut source = WholeSource::open(&source)?;
+    let (server, databases) = args.source.source(&args.url, args.db, &args.store)?;
+    let mut source = WholeSource::open(&server)?;
     let store = Store::open(&args.store, Access::Read)?;
+    require_other_keys(&server, databases, &store, &args.store.ns, TargetKeys::Kept)?;
     let stored = store.databases(databases, &args.store.ns)?;
     let mut numbers = BTreeSet::from_iter(stored.keys().copied());
     if databases == Databases::All {

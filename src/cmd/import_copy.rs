@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use firn_engine::key::prefix_end;
 use firn_import::entry::{Entry, Expiry, now_ms};
 use firn_import::redis::follow::{abandon_snapshot, require_no_follower};
+use firn_import::redis::identity::{TargetKeys, require_other_keys};
 use firn_import::redis::rdb::Databases;
 use firn_import::redis::scan::{Checkpoint, CopiedKey, Receiver, Record, Scan};
 use firn_import::redis::target::{MAX_EXACT_KEYS, Reason, Target as _};
@@ -75,6 +76,12 @@ pub(super) fn run(url: &str, args: &ImportArgs) -> Result<()> {
     let store = open_target(args)?;
     let mut start = Start::default();
     if let Some(store) = &store {
+        let keys = if args.follow.replace {
+            TargetKeys::Deleted
+        } else {
+            TargetKeys::Kept
+        };
+        require_other_keys(&source, databases, store, &args.store.ns, keys)?;
         require_no_follower(store)?;
         abandon_snapshot(store)?;
         start = prepare(store, databases, args, &mut scan, &mut record)?;

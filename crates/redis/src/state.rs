@@ -55,6 +55,7 @@ pub struct Redis {
     /// The last result of [`Redis::unique_time_micros`].
     last_time_micros: AtomicU64,
     namespace_creator: OnceLock<Weak<dyn CreateNamespace>>,
+    instance_id: OnceLock<String>,
 }
 
 impl fmt::Debug for Redis {
@@ -85,7 +86,19 @@ impl Redis {
             notify_flags: AtomicU32::new(0),
             last_time_micros: AtomicU64::new(0),
             namespace_creator: OnceLock::new(),
+            instance_id: OnceLock::new(),
         })
+    }
+
+    /// Sets the ID that all nodes of this node's cluster share. Call it before the node serves clients.
+    pub fn set_instance_id(&self, id: String) {
+        let _ = self.instance_id.set(id);
+    }
+
+    /// The ID of the cluster, or a random one for this run of a single server.
+    pub(crate) fn instance_id(&self) -> &str {
+        self.instance_id
+            .get_or_init(|| format!("{:016x}", self.store.random()))
     }
 
     /// The time in Unix microseconds. No two calls get the same, because programs name requests by it.

@@ -9,6 +9,7 @@ mod flow;
 mod follow;
 mod harm;
 mod hosted;
+mod itself;
 mod large;
 mod proxy;
 mod scan_redis;

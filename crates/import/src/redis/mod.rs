@@ -11,6 +11,7 @@
 //! | `reader` | reads the keys of a source server, in round trips of a bounded size |
 //! | [`check`] | what will not work after a migration, and what it takes |
 //! | [`target`] | the store that commands are applied to |
+//! | [`identity`] | whether a source is that store itself |
 //! | `rewrite`, `valkey_json` | adapt one command of a source |
 //! | `replay` | applies snapshots and command streams in batches |
 //! | [`aof`] | append-only files |
@@ -25,6 +26,7 @@ pub mod connection;
 pub mod digest;
 pub mod export;
 pub mod follow;
+pub mod identity;
 mod indexes;
 mod info;
 pub mod password;

@@ -6,6 +6,7 @@
 //! | `APPLY batch` without records | makes all acknowledged writes durable, also buffered ones | `OK` |
 //! | `APPLY batch owner sequence state` | also stores `state`, if `owner` and `sequence` are the expected ones | `OK` |
 //! | `DATABASES` | | the number of databases, as text |
+//! | `ID` | | a text that all nodes and shards of one running store share |
 //! | `LIMITS` | | `limits.key_bytes` and `limits.value_bytes`, as text with a space |
 //! | `ROOM` | fails with [`NO_ROOM`] if the store is above its size limit | `OK` |
 //! | `STATE` | | the stored state |
@@ -16,7 +17,7 @@
 //! | `RELEASE namespace cursor` | gives [`held`] keys and hash fields their real expiry times | a [`Page`] |
 //!
 //! Each namespace has one follower state. The records of a batch need the permissions of their commands. `DATABASES`,
-//! `LIMITS` and `ROOM` need none. The other forms need `write` on the whole namespace.
+//! `ID`, `LIMITS` and `ROOM` need none. The other forms need `write` on the whole namespace.
 //!
 //! # In a sharded store
 //!
@@ -99,6 +100,11 @@ pub(crate) fn import(s: &mut Context, args: Args<'_>) -> CommandResult {
             state::advance(s, guard, args.get(5), apply).map(|()| None)?
         }
         (b"databases", 2) => Some(s.redis().database_count().to_string().into_bytes()),
+        (b"id", 2) => {
+            // A restored sharded store has the ID of the original, but its shard 0 is another cluster.
+            s.require_catalog_shard()?;
+            Some(s.redis().instance_id().into())
+        }
         (b"limits", 2) => {
             let limits = s.store().limits();
             Some(format!("{} {}", limits.key_bytes, limits.value_bytes).into_bytes())

@@ -436,6 +436,8 @@ impl Cluster {
         core.shards()
             .catalog
             .set_cluster_id(self.identity.cluster.to_string());
+        core.redis()
+            .set_instance_id(self.identity.cluster.to_string());
         if let Some(transport) = self.network.attach_shards(Arc::new(incoming)) {
             core.shards().start_shards(transport, options);
         }
