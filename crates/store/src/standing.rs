@@ -21,6 +21,8 @@ const RETRY_AFTER_MS: u64 = 1_000;
 pub enum Exclusion {
     /// Its directory is a copy, and the original is running or has been further.
     Copy,
+    /// Its shard was recovered, but the original still answers another shard.
+    OriginalServes,
     /// It has bootstrapped a cluster at an address that belongs to another one.
     SecondCluster,
     /// Another shard says that its shard was removed.
@@ -54,7 +56,9 @@ impl Exclusion {
             // Under the other causes, the node still knows who its administrators are.
             Action::Administer => self == Self::LoginLost,
             // Under the other causes, calls are how the node learns more.
-            Action::CallShards => matches!(self, Self::Copy | Self::Unconfirmed),
+            Action::CallShards => {
+                matches!(self, Self::Copy | Self::OriginalServes | Self::Unconfirmed)
+            }
         }
     }
 }

@@ -247,6 +247,9 @@ impl Admin {
         }
         let first = shards.iter().find(|info| info.shard == CATALOG_SHARD);
         if let Some(first) = first.filter(|_| !state.is_catalog_shard()) {
+            self.agreement
+                .check_claimant(CATALOG_SHARD, &first.members)
+                .await?;
             let update = |info: &mut ShardInfo| info.members.clone_from(&first.members);
             self.catalog.update_shard(CATALOG_SHARD, update).await?;
         }

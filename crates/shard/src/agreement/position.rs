@@ -9,7 +9,10 @@
 //!    is down, but asks it later.
 //! 3. **A shard keeps its addresses while it answers there.** Shard 0 refuses a report that has none of the listed
 //!    addresses, as long as other nodes with a quorum answer at those. It never calls the claimant, because the
-//!    transport would take the address for the shard's.
+//!    transport would take the address for the shard's. The other shards treat new addresses of shard 0 likewise.
+//! 4. **A recovered shard uses no other shard while its original answers one of them.** It asks them at its start, as
+//!    long as it is suspended, and before a repair. The original is whatever has a quorum at the listed addresses, and
+//!    is not suspended.
 //!
 //! A suspended shard is known to have gone back. Its repair raises its version above all that the others have seen.
 
@@ -28,12 +31,13 @@ use tokio::time::timeout;
 
 use crate::agreement::Agreement;
 use crate::members::list::ShardMember;
+use crate::routing::owners::RangesCall;
 use crate::rpc::message::{Serve, call, kind};
 use crate::rpc::transport::ShardPeer;
 
 /// How long a starting node waits for the nodes of another shard.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long shard 0 waits for an answer from the listed addresses of a shard.
+/// How long a node waits for an answer from the listed addresses of a shard.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 call! {
@@ -84,6 +88,31 @@ impl Serve for NodesCall {
     }
 }
 
+call! {
+    /// A suspended shard asks a node of another one whether its original still serves.
+    pub(crate) struct OriginalCall {
+        shard: ShardId,
+    }
+    kind: kind::ORIGINAL,
+    // The peer address at which it does.
+    reply: Option<String>,
+    is_repeatable: true,
+}
+
+impl Serve for OriginalCall {
+    type Server = Agreement;
+
+    async fn serve(self, agreement: &Arc<Agreement>) -> Result<Self::Reply> {
+        let nodes = agreement.rpc.members_of(self.shard)?;
+        let ask = |node| timeout(RIVAL_TIMEOUT, agreement.is_serving(node));
+        let answers = join_all(nodes.iter().map(ask)).await;
+        let serving = answers
+            .iter()
+            .position(|answer| matches!(answer, Ok(Ok(true))));
+        Ok(serving.map(|at| nodes[at].address.clone()))
+    }
+}
+
 /// Whether two lists of nodes have no peer address in common.
 pub(crate) fn are_apart(some: &[ShardMember], others: &[ShardMember]) -> bool {
     let is_shared = |node: &ShardMember| others.iter().any(|other| other.address == node.address);
@@ -120,13 +149,14 @@ impl Agreement {
     }
 
     /// Asks the shards that have not answered yet, and excludes this node if it is an older copy or its shard was
-    /// removed. Returns whether all have answered.
+    /// removed. Returns whether the check is over: all have answered, and this shard is not suspended.
     ///
     /// # Errors
     /// The comparison needs a read barrier, and that has failed.
     pub async fn check_position(&self, check: &mut PositionCheck) -> Result<bool> {
-        if !self.store.is_sharded() {
-            // The step that made the cluster a shard may not be applied yet.
+        let may_be_recovered = self.members.shard_node()?.status().membership.nodes.len() <= 1;
+        if may_be_recovered || !self.store.is_sharded() {
+            // The step that suspends the shard, or that made the cluster a shard, may not be applied yet.
             self.store.read_barrier(false, None).await?;
         }
         let Some(own) = self.members.shard_identity().map(|identity| identity.shard) else {
@@ -165,7 +195,65 @@ impl Agreement {
             );
             self.store.standing().set(Exclusion::Copy, Some(reason));
         }
-        Ok(pending.iter().all(|shard| check.answered.contains(shard)))
+        self.look_for_original().await?;
+        let have_all_answered = pending.iter().all(|shard| check.answered.contains(shard));
+        Ok(have_all_answered && view.state.suspended.is_none())
+    }
+
+    /// Whether a node has a quorum, and its shard is not suspended.
+    async fn is_serving(&self, node: &ShardPeer) -> Result<bool> {
+        self.rpc.call_node(node, &NodesCall {}).await?;
+        let ranges = self
+            .rpc
+            .call_node(node, &RangesCall { catalog_at: None })
+            .await?;
+        Ok(!ranges.is_suspended)
+    }
+
+    /// If this shard is suspended, the address at which another shard still reaches its original.
+    async fn find_original(&self) -> Result<Option<String>> {
+        let state = self.members.shard_state()?;
+        if state.suspended.is_none() {
+            return Ok(None);
+        }
+        let mut witnesses = Vec::new();
+        for shard in self.members.other_shards()? {
+            witnesses.extend(self.rpc.members_of(shard)?);
+        }
+        let call = OriginalCall {
+            shard: state.identity.shard,
+        };
+        let ask = |node| timeout(RIVAL_TIMEOUT + ASK_TIMEOUT, self.rpc.call_node(node, &call));
+        let answers = join_all(witnesses.iter().map(ask)).await;
+        let Some(address) = answers.into_iter().find_map(|answer| answer.ok()?.ok()?) else {
+            return Ok(None);
+        };
+        // If a repair has resumed this shard meanwhile, the witness may have reached this very cluster.
+        self.store.read_barrier(false, None).await?;
+        Ok(self.members.shard_state()?.suspended.map(|_| address))
+    }
+
+    /// Excludes this node for as long as the original of its shard serves. Returns the reason.
+    async fn look_for_original(&self) -> Result<Option<String>> {
+        let shard = self.members.shard_state()?.identity.shard;
+        let reason = self.find_original().await?.map(|address| {
+            format!(
+                "this is a recovered copy of shard {shard}, whose original still serves at {address}, so it must not \
+                 use the other shards. To replace the original, stop its nodes. For a drill, restore the whole store"
+            )
+        });
+        self.store
+            .standing()
+            .set(Exclusion::OriginalServes, reason.clone());
+        Ok(reason)
+    }
+
+    /// Fails if this shard is a recovered copy of one that still serves.
+    pub(crate) async fn require_no_original(&self) -> Result<()> {
+        match self.look_for_original().await? {
+            Some(reason) => Err(Error::invalid(reason)),
+            None => Ok(()),
+        }
     }
 
     /// The answers of the nodes of `shard` about the shard `own`.
@@ -202,7 +290,7 @@ impl Agreement {
         }
     }
 
-    /// On shard 0: refuses the addresses that a shard reports, if it still answers at the listed ones.
+    /// Refuses the addresses that a shard reports, if it still answers at the listed ones.
     ///
     /// # Errors
     /// `condition_failed` if the claimant is certainly a second instance of the shard.

@@ -31,6 +31,7 @@ use std::sync::Arc;
 use firn_store::Store;
 
 use crate::admin::Admin;
+use crate::agreement::Agreement;
 use crate::catalog::Catalog;
 use crate::commit::Committer;
 use crate::members::Members;
@@ -44,6 +45,7 @@ pub struct Repairer {
     members: Arc<Members>,
     rpc: Arc<Rpc>,
     router: Arc<Router>,
+    agreement: Arc<Agreement>,
     committer: Arc<Committer>,
     catalog: Arc<Catalog>,
     admin: Arc<Admin>,
@@ -53,6 +55,7 @@ impl Repairer {
     pub(crate) fn new(
         rpc: &Arc<Rpc>,
         router: &Arc<Router>,
+        agreement: &Arc<Agreement>,
         committer: &Arc<Committer>,
         catalog: &Arc<Catalog>,
         admin: &Arc<Admin>,
@@ -62,6 +65,7 @@ impl Repairer {
             members: Arc::clone(&rpc.members),
             rpc: Arc::clone(rpc),
             router: Arc::clone(router),
+            agreement: Arc::clone(agreement),
             committer: Arc::clone(committer),
             catalog: Arc::clone(catalog),
             admin: Arc::clone(admin),

@@ -332,6 +332,7 @@ impl Repairer {
     /// Permission denied; the store is not sharded; shard 0 is unavailable.
     pub async fn repair_shards(&self, caller: &Caller) -> Result<ShardCheck> {
         self.members.begin_shard_admin(caller).await?;
+        self.agreement.require_no_original().await?;
         let mut repairs = Vec::new();
         let mut check = match self.repair_store(caller, &mut repairs).await {
             Err(error) if !repairs.is_empty() => {
@@ -360,6 +361,7 @@ impl Repairer {
         is_dry_run: bool,
     ) -> Result<ShardCheck> {
         self.members.begin_shard_admin(caller).await?;
+        self.agreement.require_no_original().await?;
         if shard == CATALOG_SHARD {
             return Err(Error::invalid(
                 "shard 0 holds the catalog and cannot be removed; recover one of its nodes, or restore the store",

@@ -31,7 +31,7 @@ call! {
     pub(crate) struct RangesCall {
         /// Set by a node of shard 0 if the receiver's copy of the catalog may be old: the current version, and the
         /// node's ID and address. That copy may list only nodes that shard 0 has replaced since.
-        catalog_at: Option<(u64, (NodeId, String))>,
+        pub(crate) catalog_at: Option<(u64, (NodeId, String))>,
     }
     kind: kind::RANGES,
     reply: RangesReply,
@@ -43,7 +43,7 @@ pub(crate) struct RangesReply {
     owned: OwnedSpans,
     catalog_version: u64,
     has_leader: bool,
-    is_suspended: bool,
+    pub(crate) is_suspended: bool,
 }
 wire_struct!(RangesReply {
     owned,

@@ -67,9 +67,9 @@ impl Rpc {
         Some(encode_response(header, result))
     }
 
-    /// A node that may be a copy sends and serves no call but the one that finds out.
+    /// A node that may be a copy sends and serves no call but those that find out.
     pub(super) fn check_standing_for<C: Call>(&self) -> Result<()> {
-        if C::KIND == kind::SEEN {
+        if matches!(C::KIND, kind::SEEN | kind::ORIGINAL) {
             return Ok(());
         }
         self.store

@@ -14,7 +14,7 @@ use crate::admin::status::{OwnsCall, StatusCall};
 use crate::agreement::Agreement;
 use crate::agreement::clock::ClockCall;
 use crate::agreement::format::FormatCall;
-use crate::agreement::position::{NodesCall, SeenCall};
+use crate::agreement::position::{NodesCall, OriginalCall, SeenCall};
 use crate::agreement::settings::SettingsCall;
 use crate::balancer::Balancer;
 use crate::balancer::run::BalancerCall;
@@ -107,7 +107,7 @@ impl Shards {
         let admin = Admin::new(
             &redis, &rpc, &router, &agreement, &committer, &catalog, &balancer,
         );
-        let repairer = Repairer::new(&rpc, &router, &committer, &catalog, &admin);
+        let repairer = Repairer::new(&rpc, &router, &agreement, &committer, &catalog, &admin);
         let shards = Self {
             store,
             redis,
@@ -135,6 +135,7 @@ impl Shards {
         rpc.register::<ClockCall>(&self.agreement);
         rpc.register::<FormatCall>(&self.agreement);
         rpc.register::<NodesCall>(&self.agreement);
+        rpc.register::<OriginalCall>(&self.agreement);
         rpc.register::<SeenCall>(&self.agreement);
         rpc.register::<SettingsCall>(&self.agreement);
         rpc.register::<ChunkCall>(&self.committer);

@@ -247,3 +247,45 @@ async fn a_shard_that_was_removed_or_replaced_serves_nothing() {
     wait_for_exclusion(&store, SECOND, Exclusion::Superseded).await;
     assert_serves_nothing(&store, SECOND, "the store has the cluster").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovered_copy_uses_no_other_shard_while_its_original_serves() {
+    let mut store = Store::split_at_m([1, 1]).await;
+    store.put(FIRST, "a", "real").await;
+    store.put(FIRST, "z", "real").await;
+    for (original, other, own_key, other_key) in
+        [(FIRST, SECOND, "a", "z"), (SECOND, FIRST, "z", "a")]
+    {
+        let dir = stop_and_copy(&mut store, original, own_key).await;
+        store.start_node(original).await;
+        wait_for_value(&store, other, own_key, "real").await;
+        firn_server::cluster::recover(&Env::os(1), &dir, &Options::default()).unwrap();
+        let copy = another_machine(&mut store, original, dir);
+        store.try_start(copy).await.unwrap();
+        wait_for_exclusion(&store, copy, Exclusion::OriginalServes).await;
+
+        let service = store.service(copy);
+        let repairer = &service.shards().repairer;
+        let refused = repairer.repair_shards(service.caller()).await.unwrap_err();
+        assert!(
+            refused.detail.contains("original still serves"),
+            "{refused}"
+        );
+        let target = format!("/v1/keys/{other_key}");
+        assert_eq!(
+            store.send(copy, "PUT", &target, &[], b"drill").await.status,
+            503
+        );
+        wait_for_value(&store, original, other_key, "real").await;
+
+        store.stop_node(original).await;
+        let standing = service.store().standing();
+        eventually("the copy may take over", async || {
+            standing.exclusion().is_none()
+        })
+        .await;
+        drop(service);
+        store.stop_node(copy).await;
+        store.start_node(original).await;
+    }
+}
