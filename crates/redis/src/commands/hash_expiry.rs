@@ -259,6 +259,17 @@ enum ExpiryChange {
     At(u64),
 }
 
+impl ExpiryChange {
+    /// The event for a field that is changed at `now_ms`.
+    fn event(self, now_ms: u64) -> &'static str {
+        match self {
+            Self::At(at_ms) if at_ms <= now_ms => "hdel",
+            Self::At(_) => "hexpire",
+            Self::Keep | Self::Persist => "hpersist",
+        }
+    }
+}
+
 /// The options of `HSETEX` and `HGETEX`, which may come in any order.
 #[derive(Debug)]
 struct Options<'a> {
@@ -401,12 +412,18 @@ pub(crate) fn hsetex(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
     }
     if !is_refused {
+        let is_new = hash.len() == 0;
         let change = options.change.unwrap_or(ExpiryChange::Persist);
         for at in (0..pairs.len()).step_by(2) {
             write_field(s, &mut hash, pairs.get(at), pairs.get(at + 1), change)?;
         }
         let expires = matches!(change, ExpiryChange::At(_));
-        store_with(s, &mut hash, &[(true, "hset"), (expires, "hexpire")])?;
+        let event = change.event(s.time_ms());
+        // A hash that is empty at once is never stored.
+        if is_new && hash.len() == 0 {
+            s.event(notify::NEW, "new", args.get(1));
+        }
+        store_with(s, &mut hash, &[(true, "hset"), (expires, event)])?;
     }
     s.out.int(i64::from(!is_refused));
     Ok(())
@@ -430,15 +447,17 @@ pub(crate) fn hgetex(s: &mut Context, args: Args<'_>) -> CommandResult {
         limit.add(value.map_or(0, <[u8]>::len))?;
         s.out.bulk_or_null(value);
         s.charge_replies()?;
-        if let (Some(value), Some(change)) = (value, options.change) {
+        let has_expiry = found.as_deref().and_then(expiry_of).is_some();
+        if let (Some(value), Some(change)) = (value, options.change)
+            && (has_expiry || change != ExpiryChange::Persist)
+        {
             write_field(s, &mut hash, field, value, change)?;
             is_changed = true;
         }
     }
-    if is_changed {
-        let is_persist = options.change == Some(ExpiryChange::Persist);
-        let name = if is_persist { "hpersist" } else { "hexpire" };
-        store_with(s, &mut hash, &[(true, name)])?;
+    if is_changed && let Some(change) = options.change {
+        let event = change.event(s.time_ms());
+        store_with(s, &mut hash, &[(true, event)])?;
     }
     Ok(())
 }
@@ -466,4 +485,38 @@ pub(crate) fn hgetdel(s: &mut Context, args: Args<'_>) -> CommandResult {
         store_with(s, &mut hash, &[(true, "hdel")])?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::testing::{ADMIN, call, redis, request_of, run};
+
+    #[tokio::test]
+    async fn the_events_are_those_of_redis_8() {
+        let redis = redis();
+        for (line, expected) in [
+            ("hgetex h persist fields 1 lasting", ""),
+            ("hgetex h persist fields 2 lasting expiring", "hpersist"),
+            ("hgetex h ex 5 fields 1 lasting", "hexpire"),
+            ("hgetex h pxat 1 fields 1 lasting", "hdel"),
+            ("hgetex h ex 0 fields 2 lasting expiring", "hdel del"),
+            ("hsetex h keepttl fields 1 expiring v", "hset"),
+            ("hsetex h ex 5 fields 1 lasting v", "hset hexpire"),
+            ("hsetex h ex 0 fields 1 missing v", "hset hdel"),
+            ("hsetex missing pxat 1 fields 1 f v", "new hset hdel del"),
+            ("hexpire h 0 fields 1 lasting", "hdel"),
+            ("hpersist h fields 1 lasting", ""),
+        ] {
+            run(&redis, "hset h lasting v").await;
+            run(&redis, "hsetex h ex 100 fields 1 expiring v").await;
+            let mut request = request_of(&[&line.split(' ').collect::<Vec<_>>()]);
+            request.notify_flags = notify::HASH | notify::GENERIC | notify::NEW;
+            let events = call(&redis, ADMIN, Arc::new(request)).await.unwrap().events;
+            let names: Vec<_> = events.iter().map(|event| &*event.name).collect();
+            assert_eq!(names.join(" "), expected, "{line}");
+        }
+    }
 }
