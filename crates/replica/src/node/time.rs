@@ -9,6 +9,7 @@ use std::time::Duration;
 use firn_engine::ExpiryHold;
 use firn_io::exec::Priority;
 use futures_util::StreamExt;
+use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use openraft_rt::WatchReceiver;
 use tokio::sync::oneshot;
@@ -26,6 +27,8 @@ use crate::types::NodeId;
 
 /// Interval at which the leader sends cluster time and samples the other voters' clocks.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which a node that does not know cluster time asks the leader for it.
+const ASK_INTERVAL: Duration = Duration::from_millis(100);
 /// A read waits for a time entry if the state machine's time lags by this much.
 const MAX_READ_LAG: Duration = TIME_STEP.saturating_mul(2);
 /// Maximum lag of the state machine's time when there are no reads, or only stale ones.
@@ -77,6 +80,21 @@ impl Inner {
         }
         let (wall_ms, time_ms) = self.local_clocks();
         Response::Time { wall_ms, time_ms }
+    }
+
+    /// Adopts the leader's time, if it answers and knows it.
+    async fn ask_for_time(&self, leader: &Peer) {
+        let request = Request::Time(None).encode().into();
+        let time_limit = self.options.timing.election_max;
+        let call = self
+            .node_env
+            .transport
+            .call(leader, Class::Urgent, request, time_limit);
+        if let Ok(bytes) = call.await
+            && let Ok(Response::Time { time_ms, .. }) = Response::decode(&bytes)
+        {
+            self.handle_time_request(time_ms).await;
+        }
     }
 
     /// Returns this node's wall clock and cluster time. If cluster time is unknown, the saved offset is subtracted from
@@ -304,9 +322,35 @@ impl Inner {
     }
 }
 
-/// Leader task: distributes cluster time, slews it toward the wall clocks, and advances the state machine's time when
-/// there are no reads.
+/// Task that keeps the nodes' estimates of cluster time together.
 pub(super) async fn sync_time(inner: Arc<Inner>) {
+    join(lead_time(&inner), follow_time(&inner)).await;
+}
+
+/// Asks for the time on a node that has just started, and on a learner, to which the leader does not send it. Their
+/// reads need it to recognize overdue keys.
+async fn follow_time(inner: &Inner) {
+    while !inner.is_closed.load(Ordering::Acquire) {
+        let is_known = || inner.time.now_ms().is_some();
+        sleep(if is_known() {
+            SYNC_INTERVAL
+        } else {
+            ASK_INTERVAL
+        })
+        .await;
+        if inner.machine.may_expire()
+            && let Leader::Other(leader) = inner.leader()
+            && !inner.lacks_ttl_support(leader.id)
+            && !(is_known() && inner.status().voters().contains(&inner.id))
+        {
+            inner.ask_for_time(&leader).await;
+        }
+    }
+}
+
+/// On the leader: distributes cluster time, slews it toward the wall clocks, and advances the state machine's time when
+/// there are no reads.
+async fn lead_time(inner: &Inner) {
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(SYNC_INTERVAL).await;
         // A round can fail only for lack of a quorum, which is not a failure of this task.

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use firn_replica::{NodeId, Outcome, ReadLevel, Replicator};
+use firn_replica::{MemberChange, NodeId, Outcome, ReadLevel, Replicator};
 use firn_sim::cluster::{Cluster, put};
 use firn_sim::locks::acquire;
 use tokio::time::sleep;
@@ -275,5 +275,22 @@ fn an_older_leader_is_sent_expiry_times_based_on_its_clock() {
                 "{ahead}"
             );
         }
+    });
+}
+
+#[test]
+fn a_learner_knows_cluster_time() {
+    simulate(async {
+        let (mut cluster, leader) = booted(71, 3).await;
+        let learner = follower_of(&cluster, leader);
+        let demote = MemberChange::Demote([learner].into());
+        cluster.node(leader).change_members(demote).await.unwrap();
+        assert!(try_acquire(&cluster, leader, 0, seconds(500)).await);
+        cluster.kill(learner, None);
+        set_wall(&cluster, learner, HOUR_MS);
+        cluster.start(learner).await.unwrap();
+        sleep(seconds(10)).await;
+        let estimate_ms = cluster.node(learner).known_time_ms().unwrap();
+        assert!(estimate_ms.abs_diff(cluster.node(leader).time_ms()) < 100);
     });
 }
