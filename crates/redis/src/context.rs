@@ -18,6 +18,7 @@ mod connection;
 pub(crate) mod expired_fields;
 pub mod fence;
 mod instant;
+mod overdue;
 mod pending;
 mod savepoint;
 mod scripts;
@@ -38,6 +39,7 @@ use firn_store::backend::ScopedNamespace;
 use firn_store::budget::{COUNTED_REPLY_BYTES, UNCOUNTED_BYTES, Usage};
 use firn_store::error::Error;
 use firn_store::expiry::Expiry;
+use firn_store::store::overdue::FirstDeadline;
 use firn_store::store::read::CollectionSnapshot;
 pub use firn_store::txn::write_set::{Bytes, KeyEntry, KeyPart, WriteSet};
 use firn_store::txn::write_set::{PendingWrite, ValueKind};
@@ -103,6 +105,8 @@ pub struct Context {
     pub(crate) scripts: ScriptRecord,
     /// The expired fields of hashes that the running command has met.
     pub expired_fields: ExpiredFields,
+    /// The earliest deadline of the keys that the running command, or the running step of a job, has found.
+    pub first_deadline: FirstDeadline,
     /// Classes of keyspace notifications to emit, as flags of [`crate::event::notify`].
     pub notify_flags: u32,
     /// Whether the command runs on a thread that may block.
@@ -150,6 +154,7 @@ impl Context {
             txn: Transaction::default(),
             scripts: ScriptRecord::default(),
             expired_fields: ExpiredFields::default(),
+            first_deadline: FirstDeadline::default(),
             notify_flags: 0,
             may_block: false,
             replies: 0,
@@ -306,6 +311,7 @@ impl Context {
             entry.map(KeyEntry::from)
         };
         self.lookups.record(key, found.is_some());
+        self.record_deadline(found.as_ref());
         Ok(found)
     }
 
@@ -319,6 +325,7 @@ impl Context {
             self.require_read_if_revealed(key)?;
             let part = self.read_part_in_txn(key, select)?;
             self.lookups.record(key, part.is_some());
+            self.record_deadline(part.as_ref().map(|part| &part.entry));
             return Ok(part);
         }
         self.ns.need(Right::Read, key)?;
@@ -337,6 +344,8 @@ impl Context {
             }
         };
         self.lookups.record(key, part.is_some());
+        self.first_deadline
+            .record(part.as_ref().and_then(|part| part.entry.expires_at_ms));
         Ok(part.map(KeyPart::from))
     }
 
@@ -564,6 +573,8 @@ impl Context {
         command.require_script_permission(&self.caller)?;
         if self.txn.write_set.is_some() {
             self.check_declared_keys(command, args)?;
+        } else {
+            self.first_deadline.take();
         }
         let savepoint = self.savepoint();
         self.depth += 1;
@@ -580,8 +591,10 @@ impl Context {
             done = self.charge_finished_reply();
         }
         // Inside a transaction, the step deletes them.
-        if self.expired_fields.any() && self.txn.write_set.is_none() {
+        let has_expired_fields = self.expired_fields.any() && self.txn.write_set.is_none();
+        if has_expired_fields || self.has_met_overdue_key() {
             self.expired_fields.forget();
+            self.clear_prefetch();
             done = Err(CommandError::NeedsTransaction);
         }
         self.meter.end_command(is_large && done.is_ok());

@@ -20,6 +20,7 @@ use firn_store::dedup::{
 };
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
+use firn_store::store::overdue::ReadTime;
 use firn_store::txn::job::{Job, JobStep, Txn, Upkeep, WaitKeys};
 use firn_store::txn::write_set::PendingWrite;
 use smallvec::SmallVec;
@@ -57,6 +58,8 @@ struct Run {
     answer: Option<AttemptResult>,
     is_duplicate: bool,
     is_blocked: bool,
+    /// Whether the last step was rolled back, because it has met an overdue key.
+    is_overdue: bool,
     /// Whether the job's writes include some that are not its client's.
     has_upkeep: bool,
     /// The result holds without validation.
@@ -87,6 +90,8 @@ pub(super) struct CommandJob {
     pub(super) is_too_slow: bool,
     /// Limits the number of such scripts.
     pub(super) permit: Option<OwnedSemaphorePermit>,
+    /// The time of the first step that has found a key with a deadline.
+    pub(super) read_time: Option<ReadTime>,
     needs_pool: bool,
     /// When the client began to wait, if the command may block.
     pub(super) since_ms: Option<u64>,
@@ -121,6 +126,7 @@ impl CommandJob {
             only_resolves: false,
             is_too_slow: false,
             permit: None,
+            read_time: (request.is_stale && !request.commands.writes()).then_some(ReadTime::EXEMPT),
             needs_pool: request.commands.is_slow(),
             since_ms,
             on_blocked: None,
@@ -255,7 +261,20 @@ impl CommandJob {
         let ends = &mut self.run.ends;
         let is_from_other_shard = self.is_from_other_shard;
         let reply_at = context.out.bytes.len();
-        let check = |context: &mut Context| {
+        let read_time = &mut self.read_time;
+        let is_overdue = &mut self.run.is_overdue;
+        let mut check = |context: &mut Context, done: CommandResult| {
+            let deadline_ms = context.first_deadline.take();
+            // An error may depend on an overdue key, too.
+            if deadline_ms.is_some()
+                && read_time
+                    .get_or_insert_with(|| context.read_time())
+                    .is_past(deadline_ms)
+            {
+                *is_overdue = true;
+                return Err(Wait::Ack.into());
+            }
+            done?;
             if is_from_other_shard {
                 check_remote_reply(context, reply_at)
             } else {
@@ -272,8 +291,8 @@ impl CommandJob {
                 Form::Single => return Ok(()),
             };
             let done = context.run_step(|context| {
-                request.commands.run_atomically(start..end, context, ends)?;
-                check(context)
+                let done = request.commands.run_atomically(start..end, context, ends);
+                check(context, done)
             });
             return done.inspect_err(|_| ends.truncate(start));
         };
@@ -281,9 +300,12 @@ impl CommandJob {
             || request
                 .blocking
                 .is_some_and(|blocking| blocking.since_ms.is_some());
-        context.run_step(|context| match context.run(command.run, command, args) {
-            Err(error) if has_blocked => context.after_wakeup(error),
-            done => done.and_then(|()| check(context)),
+        context.run_step(|context| {
+            let done = match context.run(command.run, command, args) {
+                Err(error) if has_blocked => context.after_wakeup(error),
+                done => done,
+            };
+            check(context, done)
         })
     }
 
@@ -391,6 +413,16 @@ impl CommandJob {
         })
     }
 
+    /// The time that the horizon must reach, if the job has left the executor because of an overdue key. The front end
+    /// sends a parked command again by itself.
+    pub(super) fn awaited_time(&self) -> Option<ReadTime> {
+        if self.run.is_overdue && self.run.next == 0 && !self.is_parked {
+            self.read_time
+        } else {
+            None
+        }
+    }
+
     /// The result of the job, after the executor has given it back.
     pub(super) async fn into_answer(
         mut self: Box<Self>,
@@ -475,6 +507,7 @@ impl CommandJob {
             }
             // The front end sends the command again, with its position in the queue and the rest of its timeout.
             Err(CommandError::Fenced(_)) if self.is_parked => return JobStep::Return,
+            Err(_) if self.run.is_overdue => return JobStep::Return,
             Err(CommandError::Wait(Wait::Ack)) => return JobStep::Later,
             Err(CommandError::Wait(_)) if !self.is_too_slow => {
                 self.is_too_slow = true;
@@ -550,7 +583,6 @@ impl Job for CommandJob {
         } else {
             txn.upkeep
         };
-        txn.needs_current_time |= !self.request.is_stale;
         if let Some(supervisor) = &self.context.scripts.supervisor {
             supervisor.set_retrying(txn.conflicts > 0);
         }

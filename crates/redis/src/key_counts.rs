@@ -123,6 +123,12 @@ impl KeyCounts {
         };
         Ok(counts.entry(id).or_insert(count).tally)
     }
+
+    /// The earliest expiry of the keys in the last count of `namespace`, in Unix milliseconds. One that lies in the
+    /// future may be that of a key which is gone.
+    pub(crate) fn first_expiry_ms(&self, namespace: &Namespace) -> Option<u64> {
+        self.counts.lock().get(&namespace.id().0)?.first_expiry_ms
+    }
 }
 
 /// Counts the keys of a namespace by a scan, if it stores so few entries that this is cheap. Blocks.

@@ -10,6 +10,7 @@ use firn_io::exec::Priority;
 use firn_store::access::{Caller, Right};
 use firn_store::backend::{ScopedNamespace, read_error};
 use firn_store::error::Result;
+use firn_store::store::overdue::FirstDeadline;
 
 use crate::args::Args;
 use crate::databases::database_name;
@@ -177,12 +178,13 @@ impl Redis {
     ///
     /// # Errors
     /// Permission denied, namespace not found, corruption, I/O.
-    pub fn exact_count(&self, ns: &ScopedNamespace) -> Result<u64> {
+    pub fn exact_count(&self, ns: &ScopedNamespace, first_deadline: &FirstDeadline) -> Result<u64> {
         ns.scope.need_range(Right::Read, &[], None)?;
         let (db, namespace) = self.store.backend.resolve_namespace(&ns.namespace)?;
         let count = self
             .key_counts
             .count(&db, &namespace, || self.store.time_ms());
+        first_deadline.record(self.key_counts.first_expiry_ms(&namespace));
         count.map(|tally| tally.keys).map_err(read_error)
     }
 }

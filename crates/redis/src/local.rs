@@ -11,6 +11,7 @@ use firn_store::backend::expiry::EXPIRY_INTERVAL;
 use firn_store::backend::write::Receipt;
 use firn_store::dedup;
 use firn_store::error::{Error, Result};
+use firn_store::store::overdue::{MAX_EXPIRY_WAIT, ReadTime};
 use firn_store::txn::job::JobOptions;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
@@ -94,29 +95,48 @@ impl Redis {
                 Box::pin(self.store.ensure_system_namespace(dedup::REPLY_NAMESPACE)).await?;
             job.dedup = Some((delivery, replies));
         }
-        let watched = request.watched.iter().map(|watched| &watched.key[..]);
-        let latches = self
-            .store
-            .executor()
-            .latches_of(request.commands.keys().chain(watched));
-        let (mut job, mut receipt) = if origin.max_wait.is_none() && !request.may_wait() {
-            self.store
-                .executor()
-                .start(job, latches, options)
-                .finished()
-                .await?
-        } else {
-            // Boxed, because the future of every request would otherwise have room for its timers.
-            let waiting = self.run_with_timers(job, latches, options, origin.max_wait, unblock);
-            let Some(returned) = Box::pin(waiting).await? else {
-                return Ok(None);
+        let mut max_wait = origin.max_wait;
+        loop {
+            let watched = request.watched.iter().map(|watched| &watched.key[..]);
+            let executor = self.store.executor();
+            let latches = executor.latches_of(request.commands.keys().chain(watched));
+            let mut receipt = None;
+            if !job.is_too_slow {
+                (job, receipt) = if max_wait.is_none() && !request.may_wait() {
+                    executor.start(job, latches, options).finished().await?
+                } else {
+                    // Boxed, because the future of every request would otherwise have room for its timers.
+                    let waiting = self.run_with_timers(job, latches, options, max_wait, unblock);
+                    let Some(returned) = Box::pin(waiting).await? else {
+                        return Ok(None);
+                    };
+                    returned
+                };
+            }
+            if job.is_too_slow {
+                (job, receipt) =
+                    Box::pin(self.run_slow_script(caller, job, options, unblock)).await?;
+            }
+            let Some(time) = job.awaited_time() else {
+                return job.into_answer(receipt).await;
             };
-            returned
-        };
-        if job.is_too_slow {
-            (job, receipt) = Box::pin(self.run_slow_script(caller, job, options, unblock)).await?;
+            job.permit = None;
+            let time_left = || {
+                job.start_by
+                    .map(|at| at.saturating_sub(self.store.clock().monotonic()))
+            };
+            match self
+                .store
+                .wait_for_expiry(time, time_left().unwrap_or(MAX_EXPIRY_WAIT))
+                .await
+            {
+                // The sender tries again.
+                Err(_) if time_left() == Some(Duration::ZERO) => return Ok(None),
+                waited => waited?,
+            }
+            max_wait = time_left();
+            job.read_time = Some(ReadTime::EXEMPT);
         }
-        job.into_answer(receipt).await
     }
 
     /// Runs a job that may wait for data, or that is withdrawn if it has not started after `max_wait`.

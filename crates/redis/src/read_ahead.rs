@@ -129,8 +129,28 @@ fn plan_subkeys<'a>(
 }
 
 impl Context {
-    /// Runs a command on a thread that may block. If it has many reads and one needs the disk, starts them all first.
+    /// Runs a command on a thread that may block.
     pub(super) fn run_on_pool<R>(
+        &mut self,
+        run: DataHandler,
+        command: &Command<R>,
+        args: Args<'_>,
+    ) -> CommandResult {
+        if self.txn.write_set.is_some() {
+            return self.run_overlapped(run, command, args);
+        }
+        // Fix the command's time now. The keys that expire during a long scan are not overdue.
+        self.time_ms();
+        let done = self.run_overlapped(run, command, args);
+        let needs_job = matches!(done, Err(CommandError::NeedsTransaction));
+        if needs_job && self.has_met_overdue_key() && self.try_to_expire_keys() {
+            return self.run_overlapped(run, command, args);
+        }
+        done
+    }
+
+    /// If a command has many reads and one needs the disk, starts them all before it runs.
+    fn run_overlapped<R>(
         &mut self,
         run: DataHandler,
         command: &Command<R>,

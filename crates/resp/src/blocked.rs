@@ -108,7 +108,7 @@ fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, S
     } else if command.exec_mode == ExecMode::Read {
         let read = s.run_row(command, args);
         match (read, s.take_wait(before)) {
-            (Err(Stop::Command(CommandError::Fenced(_))), _) => {
+            (Err(Stop::Command(CommandError::Fenced(_) | CommandError::NeedsTransaction)), _) => {
                 return Err(fix_positions(s, args.iter().collect()));
             }
             (Err(error), _) => return Err(error),

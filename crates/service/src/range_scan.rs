@@ -6,6 +6,9 @@
 //!
 //! Each page reads its own snapshot. A stream reads one snapshot throughout. On a sharded store, the entries may come
 //! from other nodes. They are then fetched asynchronously, between the runs on the blocking pool.
+//!
+//! A scan pauses in the same way at its first [overdue](firn_store::store::overdue) key. It cannot start again, so it
+//! then leaves out the overdue keys that have lapsed, and keeps those that were written since its snapshot.
 
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow};
@@ -21,12 +24,13 @@ use firn_redis::part::NextPart;
 use firn_redis::typed_values::{Detail, TypedValues};
 use firn_shard::Shards;
 use firn_shard::scan::Scanner;
-use firn_shard::scan::range::{ChunkSource, ShardedEntries, ShardedScan};
+use firn_shard::scan::range::{ChunkSource, ScanReader, ShardedEntries, ShardedScan};
 use firn_store::access::{Caller, Right};
 use firn_store::backend::{Consistency, ScopedNamespace};
 use firn_store::error::{Error, Result};
 use firn_store::permit::Permit;
 use firn_store::range::{EntryRef, Range, RangeIter, span_of};
+use firn_store::store::overdue::{MAX_EXPIRY_WAIT, ReadTime};
 use firn_store::store::read::CollectionSnapshot;
 use firn_store::{Store, limits};
 use tokio::sync::OwnedSemaphorePermit;
@@ -107,7 +111,7 @@ impl Unfinished {
     reason = "a scan has one, and it is mostly the large variant"
 )]
 enum Source {
-    Local(RangeIter<'static>, TypedValues),
+    Local(RangeIter<'static>, TypedValues, CollectionSnapshot),
     Fetched {
         chunks: VecDeque<Chunk>,
         /// The position in the first chunk.
@@ -118,6 +122,14 @@ enum Source {
     Done,
 }
 
+/// Whether a local scan has waited for its overdue keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExpiryWait {
+    NotNeeded,
+    Needed,
+    Over,
+}
+
 /// A scan in progress.
 pub struct RangeScan<S> {
     /// The receiver of the entries.
@@ -125,6 +137,8 @@ pub struct RangeScan<S> {
     store: Arc<Store>,
     query: RangeQuery,
     source: Source,
+    time: ReadTime,
+    expiry_wait: ExpiryWait,
     entries_left: u64,
     bytes_left: u64,
     count: u64,
@@ -163,18 +177,19 @@ impl<S: Sink> RangeScan<S> {
         self.next_cursor.as_deref()
     }
 
-    /// Whether entries must still be fetched from other nodes. Only [`RangeScan::fill_async`] does that.
-    pub fn needs_network(&self) -> bool {
+    /// Whether the scan must wait for other nodes, or for keys to expire. Only [`RangeScan::fill_async`] does that.
+    pub fn must_wait(&self) -> bool {
         matches!(self.source, Source::Fetched { more: Some(_), .. })
+            || self.expiry_wait == ExpiryWait::Needed
     }
 
-    /// Scans until the sink holds `chunk_bytes` or the scan ends. Blocks.
+    /// Scans until the sink holds `chunk_bytes`, or the scan ends or must wait. Blocks.
     ///
     /// # Errors
-    /// Any error of the engine or of the sink; or the scan [needs the network](RangeScan::needs_network).
+    /// Any error of the engine or of the sink; or the scan [must wait](RangeScan::must_wait).
     pub fn fill(&mut self, chunk_bytes: usize) -> Result<()> {
-        if self.needs_network() {
-            let detail = "a scan over shards cannot be read by a blocking call";
+        if self.must_wait() {
+            let detail = "a scan that must wait cannot be read by a blocking call";
             return Err(Error::new(Code::Internal, detail));
         }
         let gate = self.store.read_gate().clone();
@@ -210,8 +225,13 @@ impl<S: Sink> RangeScan<S> {
         }
     }
 
-    /// Fetches more entries if all that were fetched have gone to the sink.
+    /// Waits for overdue keys, or fetches more entries if all that were fetched have gone to the sink.
     async fn fetch(&mut self) -> Result<()> {
+        if self.expiry_wait == ExpiryWait::Needed {
+            let waited = self.store.wait_for_expiry(self.time, MAX_EXPIRY_WAIT).await;
+            waited.inspect_err(|_| self.next_cursor = self.cursor())?;
+            self.expiry_wait = ExpiryWait::Over;
+        }
         if let Source::Fetched { chunks, more, .. } = &mut self.source
             && let Some(source) = more.as_mut().filter(|_| chunks.is_empty())
         {
@@ -242,10 +262,24 @@ impl<S: Sink> RangeScan<S> {
         while self.sink.waiting_bytes() < chunk_bytes {
             let mut dumped = Vec::new();
             let entry = match &mut self.source {
-                Source::Local(iter, typed) => {
+                Source::Local(iter, typed, snapshot) => {
                     if let Some(open) = &self.unfinished {
                         typed.resolve(open.entry(&[]), Some(&open.next), &mut dumped)?
                     } else if let Some(entry) = iter.next()? {
+                        let is_overdue = self.time.is_past(entry.expires_at_ms);
+                        if is_overdue && self.expiry_wait != ExpiryWait::Over {
+                            iter.put_back();
+                            self.expiry_wait = ExpiryWait::Needed;
+                            return Ok(());
+                        }
+                        if is_overdue
+                            && self
+                                .store
+                                .has_lapsed(snapshot, entry.key, entry.expires_at_ms)?
+                        {
+                            continue;
+                        }
+                        let _kept = is_overdue.then(|| self.store.engine().show_expired());
                         match typed.resolve(entry, None, &mut dumped)? {
                             None => continue,
                             entry => entry,
@@ -324,9 +358,9 @@ impl<S: Sink> RangeScan<S> {
         }
     }
 
-    /// Sends all entries of a page to the sink. Blocks.
+    /// Sends the entries of a page to the sink, until it ends or must wait. Blocks.
     fn finish_page(mut self, is_page: bool) -> Result<Self> {
-        while is_page && !self.is_done() {
+        while is_page && !self.is_done() && !self.must_wait() {
             self.fill(usize::MAX)?;
         }
         Ok(self)
@@ -392,7 +426,12 @@ impl RangeReader {
         )?;
         query.limit = Some(limit);
         query.max_bytes = Some(bytes);
-        self.start_scan(caller, query, sink, true).await
+        let scan = self.start_scan(caller, query, sink, true).await?;
+        if scan.is_done() {
+            return Ok(scan);
+        }
+        let (scan, filled) = Box::pin(Box::new(scan).fill_async(usize::MAX)).await?;
+        filled.map(|()| *scan)
     }
 
     /// Starts a streaming scan. Only the query's own limits apply.
@@ -426,6 +465,8 @@ impl RangeReader {
             sink,
             store: Arc::clone(&self.store),
             source: Source::Done,
+            time: self.store.read_time(query.consistency),
+            expiry_wait: ExpiryWait::NotNeeded,
             entries_left: query.limit.unwrap_or(u64::MAX),
             bytes_left: query.max_bytes.unwrap_or(u64::MAX),
             count: 0,
@@ -495,6 +536,7 @@ impl RangeReader {
             max_bytes: query.max_bytes,
             consistency: query.consistency,
             is_page,
+            reader: ScanReader::Client,
         };
         let range_reader = Arc::clone(self);
         let entries = self.scanner.scan_shards(&request).await?;
@@ -527,8 +569,8 @@ impl RangeReader {
         detail: Detail,
     ) -> Result<Source> {
         let iter = self.store.iter_snapshot(scoped, options, &snapshot)?;
-        let typed = TypedValues::new(&self.redis, caller, scoped, snapshot, detail);
-        Ok(Source::Local(iter, typed))
+        let typed = TypedValues::new(&self.redis, caller, scoped, snapshot.clone(), detail);
+        Ok(Source::Local(iter, typed, snapshot))
     }
 
     /// Checks a query, and applies its cursor.

@@ -262,6 +262,11 @@ impl<'w> RangeIter<'w> {
             }
         }
     }
+
+    /// Makes [`RangeIter::next`] repeat the stored entry that it has just returned.
+    pub fn put_back(&mut self) {
+        self.position = Position::At;
+    }
 }
 
 #[cfg(test)]

@@ -491,6 +491,7 @@ pub(crate) fn scan_range(
             continue;
         }
         examined.visit(&entry);
+        s.first_deadline.record(entry.expires_at_ms);
         visited = visit(entry);
         if !matches!(visited, Ok(true)) {
             examined.stop_at(entry.key);
@@ -532,10 +533,11 @@ pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut scan = s.open_fenced(&s.ns, bounds_of(&prefix), |_| {
         Ok(snapshot.scan_keys(ScanOptions::prefix(&prefix).keys_only())?)
     })?;
-    s.write_items(ReplyBuffer::array, |_, items| {
+    s.write_items(ReplyBuffer::array, |s, items| {
         let mut matcher = glob::Matcher::new(pattern);
         scan.seek(&prefix)?;
         while scan.next()? {
+            s.first_deadline.record(scan.expires_at_ms());
             visit(&mut matcher, items, scan.key())?;
         }
         Ok(())
@@ -671,7 +673,9 @@ pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
     let count = if let Some(estimate) = estimate {
         estimate
     } else if s.txn.write_set.is_none() {
-        s.open_fenced(&ns, all(), |_| Ok(s.redis().exact_count(&ns)?))?
+        s.open_fenced(&ns, all(), |_| {
+            Ok(s.redis().exact_count(&ns, &s.first_deadline)?)
+        })?
     } else {
         let mut count = 0;
         scan_range(s, &ns, all(), false, true, |_| {

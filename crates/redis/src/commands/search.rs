@@ -7,6 +7,7 @@ use firn_replica::index_marks::DEFINITIONS;
 use firn_search::{Document, Schema};
 use firn_store::access::Right;
 use firn_store::range::bounds_of_span;
+use firn_store::store::overdue::FirstDeadline;
 
 use crate::args::Args;
 use crate::commands::json::meter::JsonMeter;
@@ -165,12 +166,16 @@ pub(crate) fn search(context: &mut Context, args: Args<'_>) -> CommandResult {
     if store.is_sharded() {
         return Err(Fenced::outdated(namespace.name()));
     }
+    let first_deadline = FirstDeadline::default();
     let source = Source {
         db: &db,
         snapshot: &snapshot,
         namespace: &namespace,
         is_current: &|_| true,
         unfinished: None,
+        on_deadline: &|_, at_ms| first_deadline.record(Some(at_ms)),
     };
-    task.run(source, context)
+    let done = task.run(source, context);
+    context.first_deadline.record(first_deadline.get());
+    done
 }

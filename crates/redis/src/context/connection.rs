@@ -129,6 +129,8 @@ impl Context {
     pub(crate) fn take_prefetched(&mut self, key: &[u8]) -> Option<Option<KeyEntry>> {
         let found = self.connection.prefetched.take(key)?;
         self.lookups.record(key, found.is_some());
+        self.first_deadline
+            .record(found.as_ref().and_then(|entry| entry.expires_at_ms));
         Some(found.map(KeyEntry::from))
     }
 }

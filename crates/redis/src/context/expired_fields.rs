@@ -42,8 +42,8 @@ struct Met {
 pub struct ExpiredFields {
     /// By the ID of the namespace and the key.
     hashes: BTreeMap<(u32, Vec<u8>), Met>,
-    /// Whether steps may write for this reason. If it is skipped, fields are only left out. If it is postponed, they
-    /// stay alive. If it is refused, they stay alive for [`RETRY_LIMIT`], because a renewal may be on its way.
+    /// Whether steps may write for this reason. If it is skipped, fields are only left out. If it is refused, they
+    /// stay alive for [`RETRY_LIMIT`], because a renewal may be on its way.
     pub upkeep: Upkeep,
     /// Whether the running command is the one that deletes expired fields.
     is_deleting: bool,
@@ -70,7 +70,6 @@ impl Context {
             Upkeep::Refused => self
                 .time_ms()
                 .saturating_sub(RETRY_LIMIT.as_millis() as u64),
-            Upkeep::Postponed => 0,
         }
     }
 

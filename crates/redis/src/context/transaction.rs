@@ -86,6 +86,7 @@ impl Context {
         self.out.bytes.clear();
         self.events.clear();
         self.expired_fields.forget();
+        self.first_deadline.take();
         self.txn.instant.rewind_random();
         self.scripts.calls.clear();
         self.lookups.hits = 0;
@@ -206,6 +207,7 @@ impl Context {
         key: &[u8],
     ) -> Result<Option<KeyEntry>, CommandError> {
         if let Some(known) = self.cached(ns.unwrap_or(&self.ns), key)? {
+            self.record_deadline(known.as_ref());
             return Ok(known);
         }
         let scoped = ns.unwrap_or(&self.ns);
@@ -224,6 +226,10 @@ impl Context {
                 .get_newest(scoped, key)?
                 .map(KeyEntry::from),
         };
+        // The cached reply of a forwarded request may outlive its deadline.
+        if ns.is_none_or(|ns| !ns.is_system()) {
+            self.record_deadline(found.as_ref());
+        }
         self.add_to_read_set(ns, key, &found)?;
         Ok(found)
     }

@@ -110,6 +110,9 @@ impl Items {
             self.out.bytes[self.start..].rotate_right(keep - end);
             return Ok(());
         }
+        if s.has_met_overdue_key() {
+            return Err(CommandError::NeedsTransaction);
+        }
         // Reserve memory for all parts now: once a part is sent, an error can only close the connection.
         let parts = PART_COPIES * (PART_BYTES + self.largest_bytes);
         self.memory.raise(Usage::Replies, keep + parts)?;

@@ -58,6 +58,8 @@ pub struct Source<'a> {
     pub is_current: &'a dyn Fn(&[u8]) -> bool,
     /// The values that count instead.
     pub unfinished: Option<Unfinished>,
+    /// Receives the key and the deadline of each expiring document that is read, in Unix milliseconds.
+    pub on_deadline: &'a dyn Fn(&[u8], u64),
 }
 
 impl std::fmt::Debug for Source<'_> {
@@ -323,6 +325,9 @@ impl Corpus for StoredIndex<'_> {
             self.now_ms
         };
         let read = context.read_content(schema, key, fields, now_ms);
+        if let Some(at_ms) = context.first_deadline.take() {
+            (self.source.on_deadline)(key, at_ms);
+        }
         let content = read
             .map_err(|failure| failed(unreadable(key, failure)))?
             .map(|(content, _)| content);

@@ -473,12 +473,19 @@ pub(crate) fn spawn_fill<S: Sink>(
     chunk_bytes: usize,
     request: Option<&Arc<Request>>,
 ) -> JoinHandle<RenderedChunk<S>> {
-    if scan.needs_network() {
+    if scan.must_wait() {
         return tokio::spawn(scan.fill_async(chunk_bytes));
     }
-    spawn_counted(request, move || {
+    let filling = spawn_counted(request, move || {
         let outcome = scan.fill(chunk_bytes);
-        Ok((scan, outcome))
+        (scan, outcome)
+    });
+    tokio::spawn(async move {
+        match filling.await.map_err(|_| Error::shutting_down())? {
+            // The chunk may still be empty.
+            (scan, Ok(())) if scan.must_wait() => scan.fill_async(chunk_bytes).await,
+            filled => Ok(filled),
+        }
     })
 }
 

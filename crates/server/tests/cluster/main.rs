@@ -22,6 +22,7 @@ mod login;
 mod member_health;
 mod memory;
 mod nodes;
+mod overdue;
 mod permissions;
 mod pipelines;
 mod pubsub;

@@ -332,7 +332,7 @@ async fn a_cache_with_noloop_is_told_of_an_expiry_that_its_own_read_has_found() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_fields_of_a_reserved_hash_wait_and_its_readers_do_not() {
+async fn the_fields_of_a_reserved_hash_wait_and_so_do_their_readers() {
     let (server, clock, mut client) = start().await;
     client.line("HSETEX h PX 10 FIELDS 1 f v").await;
     let store = server.service.store();
@@ -347,10 +347,10 @@ async fn the_fields_of_a_reserved_hash_wait_and_its_readers_do_not() {
     client.line("HSETEX other PX 10 FIELDS 1 f v").await;
     let mut events = subscribe(&server, "__keyevent@0__:hexpired").await;
     clock.advance(10);
-    assert_eq!(client.line("HGET h f").await, bulk("v"));
+    client.send(&encode(&[b"HGET", b"h", b"f"])).await;
     assert_eq!(next_event(&mut events).await, "hexpired other");
     reservations.release(1);
-    assert_eq!(client.line("HGET h f").await, Reply::Null);
+    assert_eq!(client.reply().await, Reply::Null);
     server.stop().await;
 }
 

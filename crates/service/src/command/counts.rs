@@ -26,6 +26,7 @@ use firn_store::Store;
 use firn_store::access::{Caller, Right};
 use firn_store::backend::{ScopedNamespace, read_error};
 use firn_store::error::{Error, Result};
+use firn_store::store::overdue::FirstDeadline;
 use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -81,9 +82,25 @@ impl Serve for CountCall {
                 .wait_for_unlock(&Blocker::Intent(intent), deadline)
                 .await?;
         }
-        let counter = Arc::clone(key_counter);
-        let count = move || counter.count_owned(caller, &ns, self.wants_sample);
-        key_counter.store.blocking(count).await
+        let store = &key_counter.store;
+        let wants_sample = self.wants_sample;
+        let count = || {
+            let counter = Arc::clone(key_counter);
+            let ns = ns.clone();
+            store.blocking(move || {
+                let first_deadline = FirstDeadline::default();
+                let counted = counter.count_owned(caller, &ns, wants_sample, &first_deadline)?;
+                Ok((counted, first_deadline.get()))
+            })
+        };
+        match count().await? {
+            // This does not wait for a hold, because the caller may be the transaction that has it.
+            (_, Some(deadline_ms)) if store.backend.is_overdue(deadline_ms) => {
+                store.backend.expire_up_to(deadline_ms).await;
+                Ok(count().await?.0)
+            }
+            (counted, _) => Ok(counted),
+        }
     }
 }
 
@@ -175,6 +192,7 @@ impl KeyCounter {
         caller: &Caller,
         ns: &ScopedNamespace,
         wants_sample: bool,
+        first_deadline: &FirstDeadline,
     ) -> Result<Counted> {
         let id = ns.namespace.id();
         let mut view = self.members.shard_view()?;
@@ -187,7 +205,7 @@ impl KeyCounter {
         let mut keys = self.redis.estimated_count(ns)?;
         if keys.is_none() && !is_arriving(&view) {
             // The cached count covers all stored keys, so it holds only if no piece has come or gone meanwhile.
-            let stored = self.redis.exact_count(ns)?;
+            let stored = self.redis.exact_count(ns, first_deadline)?;
             let before = std::mem::replace(&mut view, self.members.shard_view()?).state;
             let is_same = !is_arriving(&view) && before.ranges(id) == view.state.ranges(id);
             keys = is_same.then_some(stored);
@@ -197,7 +215,7 @@ impl KeyCounter {
         let scan = || spans.iter().map(|span| count_in(&view, ns.name(), span));
         let keys = keys.map_or_else(|| scan().sum(), Ok)?;
         let sample = if wants_sample {
-            self.sample_key(caller, ns, &view, &spans)?
+            self.sample_key(caller, ns, &view, &spans, first_deadline)?
         } else {
             None
         };
@@ -214,6 +232,7 @@ impl KeyCounter {
         ns: &ScopedNamespace,
         view: &ShardView,
         spans: &[Span],
+        first_deadline: &FirstDeadline,
     ) -> Result<Option<Vec<u8>>> {
         let mut context = Context::new(Arc::clone(&self.redis), caller.clone(), &COMMANDS);
         context.ns = ns.clone();
@@ -230,6 +249,7 @@ impl KeyCounter {
                 break;
             }
         }
+        first_deadline.record(context.first_deadline.get());
         let id = ns.namespace.id();
         if sample.is_some() || self.members.shard_state()?.ranges(id) == view.state.ranges(id) {
             Ok(sample)

@@ -237,6 +237,9 @@ impl Service {
         } else {
             self.store().blocking(build).await?
         });
+        if has_conditions && let Some(batch) = &batch {
+            Box::pin(self.store().expire_keys_of_conditions(batch)).await?;
+        }
         if !self.store().is_sharded()
             || batch
                 .as_mut()

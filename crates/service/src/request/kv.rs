@@ -18,6 +18,7 @@ use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::limits;
 use firn_store::limits::check_reply_bytes;
+use firn_store::store::overdue::{FirstDeadline, MAX_EXPIRY_WAIT};
 
 use crate::service::{Core, Service};
 
@@ -97,7 +98,9 @@ impl Service {
             .need(Right::Read, &key)?;
         if !self.store().is_sharded() {
             let key = key.clone();
-            let work = move |_: &Core, db: &Db, ns: &Namespace| read_content(db, ns, &key);
+            let work = move |_: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
+                read_content(db, ns, &key, first)
+            };
             let read = self.read_consistently(namespace, consistency, true, work);
             let entry = read.await;
             if !self.store().is_sharded() {
@@ -145,9 +148,9 @@ impl Service {
         let entries = 'read: {
             if !self.store().is_sharded() {
                 let read = Arc::clone(&keys);
-                let work = move |core: &Core, db: &Db, ns: &Namespace| {
+                let work = move |core: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
                     read_overlapped(db, ns, &read, Depth::Value, || {
-                        core.multi_get_now(db, ns, &read)
+                        core.multi_get_now(db, ns, &read, first)
                     })
                 };
                 let read = self.read_consistently(namespace, consistency, false, work);
@@ -181,8 +184,12 @@ impl Service {
         if !self.store().is_sharded() {
             let is_point_read = keys.len() == 1;
             let keys: Arc<[Bytes]> = keys.into();
-            let work = move |_: &Core, db: &Db, ns: &Namespace| {
-                let exists = |key: &Bytes| Ok(db.get_entry(ns, key)?.is_some());
+            let work = move |_: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
+                let exists = |key: &Bytes| {
+                    let found = db.get_entry(ns, key)?;
+                    first.record(found.as_ref().and_then(|entry| entry.expires_at_ms));
+                    Ok(found.is_some())
+                };
                 keys.iter().map(exists).collect()
             };
             let read = self.read_consistently(namespace, consistency, is_point_read, work);
@@ -197,7 +204,7 @@ impl Service {
     }
 
     /// Runs `work` on a state that satisfies `consistency`. `inline` marks a point read, which is first tried on this
-    /// thread.
+    /// thread. `work` records the deadlines of the keys that it finds, and runs again if one is overdue.
     async fn read_consistently<T, F>(
         &self,
         namespace: &str,
@@ -207,10 +214,16 @@ impl Service {
     ) -> Result<T>
     where
         T: Send + 'static,
-        F: Fn(&Core, &Db, &Namespace) -> Result<T> + Clone + Send + 'static,
+        F: Fn(&Core, &Db, &Namespace, &FirstDeadline) -> Result<T> + Clone + Send + 'static,
     {
         let store = &self.store().backend;
         let mut attempt = 0;
+        let mut has_waited = false;
+        let work = move |core: &Core, db: &Db, ns: &Namespace| {
+            let first = FirstDeadline::default();
+            let value = work(core, db, ns, &first);
+            (value, first.get())
+        };
         loop {
             let point = store.begin_read(namespace, consistency, attempt).await?;
             let tried = if inline {
@@ -218,17 +231,23 @@ impl Service {
             } else {
                 None
             };
-            let value = if let Some(value) = tried {
-                value
+            let (value, deadline_ms) = if let Some(read) = tried {
+                read
             } else {
                 let core = Core::clone(self);
                 let db = Db::clone(&point.db);
                 let namespace = point.namespace.clone();
                 let work = work.clone();
                 self.store()
-                    .blocking(move || work(&core, &db, &namespace))
-                    .await
+                    .blocking(move || Ok(work(&core, &db, &namespace)))
+                    .await?
             };
+            if !has_waited && let Some(time) = self.store().overdue_at(deadline_ms, consistency) {
+                drop(point);
+                self.store().wait_for_expiry(time, MAX_EXPIRY_WAIT).await?;
+                has_waited = true;
+                continue;
+            }
             let value = value.map_err(|error| self.store().explain_closed(error))?;
             if store.confirm_read(&point).await? {
                 return Ok(value);
@@ -310,7 +329,12 @@ fn string_entry(found: KeyValue) -> Result<Entry> {
     }
 }
 
-fn read_content(db: &Db, namespace: &Namespace, key: &[u8]) -> Result<Option<Content>> {
+fn read_content(
+    db: &Db,
+    namespace: &Namespace,
+    key: &[u8],
+    first: &FirstDeadline,
+) -> Result<Option<Content>> {
     let Some(entry) = db.get_entry(namespace, key)? else {
         return Ok(None);
     };
@@ -318,6 +342,7 @@ fn read_content(db: &Db, namespace: &Namespace, key: &[u8]) -> Result<Option<Con
         None => get_content(db, &db.snapshot(), namespace, key)?,
         found => found,
     };
+    first.record(found.as_ref().and_then(|found| found.entry.expires_at_ms));
     require_content(found.as_ref())?;
     Ok(found)
 }
@@ -329,12 +354,14 @@ impl Core {
         db: &Db,
         namespace: &Namespace,
         keys: &[Vec<u8>],
+        first: &FirstDeadline,
     ) -> Result<Vec<Option<Entry>>> {
         let snapshot = db.snapshot();
         let mut bytes = 0;
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
             let content = get_content(db, &snapshot, namespace, key)?;
+            first.record(content.as_ref().and_then(|found| found.entry.expires_at_ms));
             require_content(content.as_ref()).map_err(|e| e.at(found.len()))?;
             let entry = content.map(|content| content.entry);
             bytes += entry.as_ref().map_or(0, |e| key.len() + e.value.len()) as u64;

@@ -10,10 +10,11 @@ use firn_redis::types::unfinished::Registration;
 use firn_replica::shard::{Blocker, ShardView, Span};
 use firn_replica::wire_struct;
 use firn_store::backend::cold::{Depth, read_overlapped};
-use firn_store::backend::find_namespace;
 use firn_store::backend::history::has_change;
+use firn_store::backend::{Consistency, find_namespace};
 use firn_store::error::{Error, Result};
 use firn_store::range::RangeIter;
+use firn_store::store::overdue::ReadTime;
 use firn_store::store::system::subkey_namespace_name;
 use tokio::time::{sleep, timeout};
 
@@ -93,17 +94,46 @@ impl Serve for EntriesCall {
         {
             return Ok(None);
         }
+        let call = Arc::new(self);
+        let (version, entries) = Arc::clone(&call).read_settled(committer).await?;
+        let deadlines = entries
+            .iter()
+            .flatten()
+            .filter_map(|entry| entry.expires_at_ms);
+        let time = call.read_time(committer);
+        if !time.is_past(deadlines.min()) {
+            return Ok(Some((version, entries)));
+        }
+        let limit = committer.members.request_timeout();
+        committer.store.wait_for_expiry(time, limit).await?;
+        call.read_settled(committer).await.map(Some)
+    }
+}
+
+impl EntriesCall {
+    /// A ticket does not wait for the hold of a ticket, which may be waiting for it in another shard.
+    fn read_time(&self, committer: &Committer) -> ReadTime {
+        if self.ticket.is_some()
+            && let Some(held_ms) = committer.tickets.first_held_ms()
+        {
+            return ReadTime(held_ms);
+        }
+        committer.store.read_time(Consistency::Linearizable)
+    }
+
+    async fn read_settled(
+        self: Arc<Self>,
+        committer: &Arc<Committer>,
+    ) -> Result<(SeqNo, Vec<Option<Stored>>)> {
         let (view, namespace) = committer.settled_view(&self.namespace, &self.keys).await?;
         let read = committer.store.blocking(move || {
-            let read = || self.read(&view, &namespace).map(Some);
+            let read = || self.read(&view, &namespace);
             read_overlapped(&view.db, &namespace, &self.keys, Depth::Metadata, read)
         });
         read.await
             .map_err(|error| committer.store.explain_closed(error))
     }
-}
 
-impl EntriesCall {
     fn read(&self, view: &ShardView, ns: &Namespace) -> Result<(SeqNo, Vec<Option<Stored>>)> {
         let mut entries = Vec::with_capacity(self.keys.len());
         let mut bytes = 0;

@@ -91,6 +91,15 @@ impl Tickets {
         }
     }
 
+    /// The earliest time at which a ticket holds expiry, in Unix milliseconds.
+    pub(crate) fn first_held_ms(&self) -> Option<u64> {
+        let waiters = self.waiters.lock();
+        let holds = waiters
+            .values()
+            .filter_map(|waiter| waiter.expiry_hold.as_ref());
+        holds.map(ExpiryHold::time_ms).min()
+    }
+
     /// The end of a ticket's lease, unless it has left.
     pub(crate) fn lease_of(&self, ticket: u64) -> Option<Duration> {
         self.waiters.lock().get(&ticket).map(|waiter| waiter.until)

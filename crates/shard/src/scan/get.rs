@@ -135,6 +135,7 @@ impl Scanner {
     ) -> Result<Option<Content>> {
         let store = &self.store.backend;
         let mut attempt = 0;
+        let mut has_waited = false;
         loop {
             let early = planted::is(Bug::OwnerCheckedEarly).then(|| self.members.shard_state());
             let point = store.begin_read(name, level, attempt).await?;
@@ -162,8 +163,7 @@ impl Scanner {
                 return Err(Error::wrong_shard());
             }
             let read = move |view: &ShardView, key: &[u8]| {
-                let entry = get_content(&view.db, &view.snapshot, &namespace, key)?;
-                require_content(entry.as_ref()).map(|()| entry)
+                get_content(&view.db, &view.snapshot, &namespace, key)
             };
             let entry = if let Some(entry) = try_read(|| read(&view, key)) {
                 entry
@@ -172,6 +172,15 @@ impl Scanner {
                 self.store.blocking(move || read(&view, &key)).await
             };
             let entry = entry.map_err(|error| self.store.explain_closed(error))?;
+            let deadline_ms = entry.as_ref().and_then(|found| found.entry.expires_at_ms);
+            if !has_waited && let Some(time) = self.store.overdue_at(deadline_ms, level) {
+                self.store
+                    .wait_for_expiry(time, self.members.request_timeout())
+                    .await?;
+                has_waited = true;
+                continue;
+            }
+            require_content(entry.as_ref())?;
             if store.confirm_read(&point).await? {
                 return Ok(entry);
             }

@@ -26,6 +26,7 @@ use futures_util::future::try_join_all;
 use crate::routing::owners::Retry;
 use crate::rpc::message::{Serve, call, kind};
 use crate::scan::Scanner;
+use crate::scan::overdue::Deadlines;
 use crate::scan::overlay::{Overlay, WrittenValues};
 use crate::scan::pins::Pin;
 
@@ -92,7 +93,7 @@ impl Serve for KeysCall {
         let mut attempt = 0;
         loop {
             let point = store.begin_read(&call.namespace, level, attempt).await?;
-            let pin = Arc::new(scanner.pin(std::slice::from_ref(&call.namespace))?);
+            let pin = Arc::new(scanner.pin(std::slice::from_ref(&call.namespace), level)?);
             let found = scanner.read_pinned_keys(pin, Arc::clone(&call)).await?;
             if store.confirm_read(&point).await? {
                 return Ok(found);
@@ -257,6 +258,33 @@ impl Scanner {
     }
 
     async fn read_pinned_keys(
+        self: &Arc<Self>,
+        pin: Arc<Pin>,
+        call: Arc<KeysCall>,
+    ) -> Result<Option<Found>> {
+        let Some(mut found) = self
+            .read_on_pool(Arc::clone(&pin), Arc::clone(&call))
+            .await?
+        else {
+            return Ok(None);
+        };
+        let mut overdue = Deadlines::new();
+        for (key, entry) in call.keys.iter().zip(&found.entries) {
+            let deadline_ms = entry.as_ref().and_then(|entry| entry.expires_at_ms);
+            if pin.time.is_past(deadline_ms) {
+                overdue.insert(key.to_vec(), deadline_ms);
+            }
+        }
+        if !overdue.is_empty() {
+            let lapsed = self.expire_in_pin(&pin, &call.namespace, overdue).await?;
+            for (key, entry) in call.keys.iter().zip(&mut found.entries) {
+                entry.take_if(|_| lapsed.contains_key(&key[..]));
+            }
+        }
+        Ok(Some(found))
+    }
+
+    async fn read_on_pool(
         self: &Arc<Self>,
         pin: Arc<Pin>,
         call: Arc<KeysCall>,

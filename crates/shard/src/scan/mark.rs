@@ -14,7 +14,7 @@ use firn_replica::planted::{
 use firn_replica::shard::operations::deleted_span;
 use firn_replica::shard::{Intent, ShardState, Span};
 use firn_replica::{ReadLevel, wire_struct};
-use firn_store::backend::find_namespace;
+use firn_store::backend::{Consistency, find_namespace};
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use tokio::time::sleep;
 
@@ -64,7 +64,12 @@ impl Serve for MarkCall {
             hold = Some(node.hold_writes().await?);
             scanner.stats.marks.add(1);
         }
-        let pin = scanner.pin(&self.namespaces)?;
+        let level = if self.is_stale {
+            Consistency::Stale
+        } else {
+            Consistency::Linearizable
+        };
+        let pin = scanner.pin(&self.namespaces, level)?;
         let summary = summarize(&pin);
         Ok((scanner.keep_pin(Arc::new(pin), hold)?, summary))
     }
@@ -202,13 +207,18 @@ impl Pin {
 
 impl Scanner {
     /// Takes a snapshot of this node's state, for reading those of the namespaces that exist.
-    pub(super) fn pin(&self, names: &[String]) -> Result<Pin> {
+    pub(super) fn pin(&self, names: &[String], level: Consistency) -> Result<Pin> {
         let view = self.members.shard_view()?;
         let mut namespaces = BTreeMap::new();
         for name in names {
             namespaces.extend(find_namespace(&view.db, name)?.map(|ns| (name.clone(), ns)));
         }
-        Ok(Pin { view, namespaces })
+        let time = self.store.read_time(level);
+        Ok(Pin {
+            view,
+            namespaces,
+            time,
+        })
     }
 
     /// Keeps a pin for later requests, and returns its ID. IDs are random, so none is valid after a restart.

@@ -13,6 +13,7 @@
 //! | `get` | point reads |
 //! | `pins` | the snapshots that this node keeps or uses |
 //! | `mark` | the owner's side of a pin: `Mark`, `Confirm`, renewal and expiry |
+//! | `overdue` | waits for the overdue keys of a pin |
 //! | `overlay` | the writes of committed intents, laid over a snapshot |
 //! | `read` | the owner's side of reading ranges |
 //! | `cut` | the reader's side of the steps above: shared and paced rounds, and their retries |
@@ -38,6 +39,7 @@ mod cut;
 pub(crate) mod get;
 pub(super) mod keys;
 pub(super) mod mark;
+mod overdue;
 mod overlay;
 pub(crate) mod pins;
 pub mod range;

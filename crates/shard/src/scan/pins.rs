@@ -10,6 +10,7 @@ use firn_replica::node::WriteHold;
 use firn_replica::shard::{ShardId, ShardView, Span, TxnId};
 use firn_replica::wire_struct;
 use firn_store::error::Error;
+use firn_store::store::overdue::ReadTime;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -23,6 +24,8 @@ pub(crate) struct Pin {
     /// The namespaces that may be read. They are looked up with the snapshot, so that a read of a dropped one fails and
     /// does not find an empty successor.
     pub(crate) namespaces: BTreeMap<String, Namespace>,
+    /// Its readers get no key that was due by this time.
+    pub(crate) time: ReadTime,
 }
 
 /// A pin that a reader refers to by its ID.

@@ -41,13 +41,16 @@ struct PinReader {
 }
 
 impl Selection {
-    /// Asks for whole collections instead, if `error` comes from a node that knows no parts. Returns whether it does.
-    fn gives_up_parts(&mut self, error: &Error) -> bool {
-        let is_unknown = self.detail == Detail::Parts && error.code == Code::Unsupported;
-        if is_unknown {
+    /// Leaves out what earlier releases do not know, if `error` comes from one. Returns whether that changes anything.
+    fn falls_back(&mut self, error: &Error) -> bool {
+        if error.code != Code::Unsupported {
+            return false;
+        }
+        let had_parts = self.detail == Detail::Parts;
+        if had_parts {
             self.detail = Detail::Values;
         }
-        is_unknown
+        std::mem::take(&mut self.holds_expiry) || had_parts
     }
 }
 
@@ -60,6 +63,7 @@ impl ShardedScan {
             detail: self.detail,
             demand,
             next_part: None,
+            holds_expiry: self.reader == ScanReader::ExpiryHolder,
         }
     }
 
@@ -104,7 +108,7 @@ impl PinReader {
                 };
                 call.selection.next_part = self.next_part.clone();
                 received.extend(match self.scanner.call_pin(pin, &call).await {
-                    Err(error) if call.selection.gives_up_parts(&error) => {
+                    Err(error) if call.selection.falls_back(&error) => {
                         self.scanner.call_pin(pin, &call).await?
                     }
                     portions => portions?,
@@ -174,7 +178,7 @@ impl Scanner {
         let level = scan.consistency;
         let namespace = self.store.backend.namespace(name)?;
         let state = self.members.shard_state()?;
-        if state.ranges(namespace.id()).covers(span) {
+        if scan.reader != ScanReader::Transaction && state.ranges(namespace.id()).covers(span) {
             let pin = self.pin_span(name, span, level).await?;
             if !pin.meets_intent(name, span, level)? {
                 return Ok(ShardedEntries::Local(pin.snapshot_of(name)?));
@@ -264,7 +268,7 @@ impl Scanner {
             selection: scan.selection(vec![span.clone()], scan.demand()),
         };
         let reply = match self.rpc.call_shard_node(shard, &call).await {
-            Err(error) if call.selection.gives_up_parts(&error) => {
+            Err(error) if call.selection.falls_back(&error) => {
                 self.rpc.call_shard_node(shard, &call).await?
             }
             reply => reply?,
@@ -301,6 +305,19 @@ pub struct ShardedScan {
     pub consistency: Consistency,
     /// Whether all entries are fetched at once, and not streamed.
     pub is_page: bool,
+    /// Who reads.
+    pub reader: ScanReader,
+}
+
+/// The reader of a [`ShardedScan`], which decides who deals with overdue keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScanReader {
+    /// A range request. It leaves them out of [`ShardedEntries::Local`] itself.
+    Client,
+    /// A transaction. It gets only fetched entries, which have none.
+    Transaction,
+    /// A transaction that holds expiry back. It gets them.
+    ExpiryHolder,
 }
 
 /// Fetches the entries of a stream from the nodes that have them.

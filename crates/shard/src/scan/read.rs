@@ -19,13 +19,14 @@ use firn_store::store::read::CollectionSnapshot;
 
 use crate::rpc::message::{Serve, call, kind};
 use crate::scan::Scanner;
+use crate::scan::overdue::Deadlines;
 use crate::scan::overlay::{Overlay, WrittenValues};
 use crate::scan::pins::Pin;
 
 /// A reply ends with the entry that brings it to this size.
 const REPLY_BYTES: usize = 1 << 20;
 
-/// What to read.
+/// What to read. It is the last item of its message.
 #[derive(Clone, Debug)]
 pub(super) struct Selection {
     pub(super) namespace: String,
@@ -36,9 +37,11 @@ pub(super) struct Selection {
     pub(super) demand: Demand,
     /// With [`Detail::Parts`], where to continue the first key.
     pub(super) next_part: Option<NextPart>,
+    /// Whether the reader is a transaction that holds expiry back, and so must not wait for it.
+    pub(super) holds_expiry: bool,
 }
 
-/// Only [`Detail::Parts`] has the last field, so that the other requests are those of earlier releases.
+/// The last two fields are sent only where they matter, so that the other requests are those of earlier releases.
 impl Wire for Selection {
     fn put(&self, out: &mut Vec<u8>) {
         self.namespace.put(out);
@@ -48,6 +51,9 @@ impl Wire for Selection {
         self.demand.put(out);
         if self.detail == Detail::Parts {
             self.next_part.put(out);
+        }
+        if self.holds_expiry {
+            self.holds_expiry.put(out);
         }
     }
 
@@ -59,10 +65,12 @@ impl Wire for Selection {
             detail: Wire::get(r)?,
             demand: Wire::get(r)?,
             next_part: None,
+            holds_expiry: false,
         };
         if selection.detail == Detail::Parts {
             selection.next_part = Wire::get(r)?;
         }
+        selection.holds_expiry = !r.is_empty() && bool::get(r)?;
         Some(selection)
     }
 }
@@ -75,6 +83,19 @@ pub(crate) struct Portion {
     pub(super) rest: Option<Span>,
 }
 wire_struct!(Portion { chunk, rest });
+
+impl Portion {
+    fn remove(&mut self, keys: &Deadlines) -> Result<()> {
+        let all = std::mem::take(&mut self.chunk);
+        let mut offset = 0;
+        while let Some(entry) = all.read(&mut offset)? {
+            if !keys.contains_key(entry.key) {
+                self.chunk.push(entry);
+            }
+        }
+        Ok(())
+    }
+}
 
 call! {
     /// Reads from a pin. It is sent to the pin's node.
@@ -174,7 +195,7 @@ impl Scanner {
         level: Consistency,
     ) -> Result<Pin> {
         self.store.backend.scan_barrier(level).await?;
-        let pin = self.pin(&[name.to_owned()])?;
+        let pin = self.pin(&[name.to_owned()], level)?;
         if pin
             .view
             .state
@@ -194,10 +215,24 @@ impl Scanner {
         selection: Selection,
     ) -> Result<Vec<Portion>> {
         let scanner = Arc::clone(self);
-        let read = self
-            .store
-            .blocking(move || scanner.read_spans(&pin, &committed, &selection));
-        read.await.map_err(|error| self.store.explain_closed(error))
+        let read = self.store.blocking(move || {
+            let mut overdue = Deadlines::new();
+            let portions = scanner.read_spans(&pin, &committed, &selection, &mut overdue)?;
+            Ok((portions, overdue, pin, selection.namespace))
+        });
+        let (mut portions, overdue, pin, namespace) = read
+            .await
+            .map_err(|error| self.store.explain_closed(error))?;
+        if !overdue.is_empty() {
+            self.store
+                .wait_for_expiry(pin.time, self.members.request_timeout())
+                .await?;
+            let lapsed = self.lapsed_keys(&pin, &namespace, overdue).await?;
+            for portion in &mut portions {
+                portion.remove(&lapsed)?;
+            }
+        }
+        Ok(portions)
     }
 
     fn read_spans(
@@ -205,6 +240,7 @@ impl Scanner {
         pin: &Pin,
         committed: &[TxnId],
         selection: &Selection,
+        overdue: &mut Deadlines,
     ) -> Result<Vec<Portion>> {
         let reverse = selection.reverse;
         let detail = selection.detail;
@@ -269,6 +305,9 @@ impl Scanner {
                         None => continue,
                     },
                 };
+                if pin.time.is_past(entry.expires_at_ms) && !selection.holds_expiry {
+                    overdue.insert(entry.key.to_vec(), entry.expires_at_ms);
+                }
                 chunk.push(entry);
                 let has_more_parts = NextPart::after(&entry).is_some();
                 let is_full = demand.after(&chunk).is_met() || chunk.encoded_bytes() >= room;

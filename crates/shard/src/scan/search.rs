@@ -1,5 +1,6 @@
 //! Searches over shards. Each shard searches its pin of one cut, and the caller merges the hits.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use futures_util::future::try_join_all;
 use crate::routing::owners::Retry;
 use crate::rpc::message::{Serve, call, kind};
 use crate::scan::Scanner;
+use crate::scan::overdue::Deadlines;
 use crate::scan::overlay::{Overlay, WrittenValues};
 use crate::scan::pins::Pin;
 
@@ -37,16 +39,31 @@ impl Serve for SearchCall {
 
     async fn serve(self, scanner: &Arc<Scanner>) -> Result<Self::Reply> {
         let pin = scanner.with_pin(self.pin, |slot| Arc::clone(&slot.pin))?;
-        let own = Arc::clone(scanner);
-        let search = scanner.store.blocking(move || own.search_pin(&pin, &self));
-        search
-            .await
-            .map_err(|error| scanner.store.explain_closed(error))
+        let call = Arc::new(self);
+        let search = async || {
+            let own = Arc::clone(scanner);
+            let pin = Arc::clone(&pin);
+            let call = Arc::clone(&call);
+            let found = scanner
+                .store
+                .blocking(move || own.search_pin(&pin, &call))
+                .await;
+            found.map_err(|error| scanner.store.explain_closed(error))
+        };
+        let (outcome, overdue) = search().await?;
+        if overdue.is_empty() {
+            return Ok(outcome);
+        }
+        scanner
+            .expire_in_pin(&pin, call.task.namespace(), overdue)
+            .await?;
+        Ok(search().await?.0)
     }
 }
 
 impl Scanner {
-    fn search_pin(&self, pin: &Pin, call: &SearchCall) -> Result<Outcome> {
+    /// Also returns the overdue documents that the search has read.
+    fn search_pin(&self, pin: &Pin, call: &SearchCall) -> Result<(Outcome, Deadlines)> {
         let name = call.task.namespace();
         let namespace = pin.namespace(name)?;
         let now_ms = self.members.shard_node()?.applied_time_ms();
@@ -62,14 +79,21 @@ impl Scanner {
         }
         let written = WrittenValues::new(self, pin, name, &call.committed);
         let writes = (!keys.is_empty()).then(|| written.writes()).transpose()?;
+        let overdue = RefCell::new(Deadlines::new());
         let source = Source {
             db: &pin.view.db,
             snapshot: &pin.view.snapshot,
             namespace,
             is_current: &|key| owned.get(key).is_some() && overlay.get(key).is_none(),
             unfinished: writes.map(|writes| Unfinished { keys, writes }),
+            on_deadline: &|key, at_ms| {
+                if pin.time.is_past(Some(at_ms)) {
+                    overdue.borrow_mut().insert(key.to_vec(), Some(at_ms));
+                }
+            },
         };
-        call.task.run_in_shard(&self.redis, source)
+        let outcome = call.task.run_in_shard(&self.redis, source)?;
+        Ok((outcome, overdue.take()))
     }
 
     /// Runs a search at one instant, in each shard that owns keys of its index.

@@ -4,6 +4,7 @@
 //! On a single server it is the clock. In a cluster it is the time of the last applied log entry, so it moves only with
 //! writes. In both, a transaction that has lost to expiry may hold it back.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_engine::{ExpiryHold, WriteBatch};
@@ -14,6 +15,7 @@ use firn_replica::planted::{
 use tokio::time::timeout;
 
 use super::Backend;
+use crate::error::Result;
 
 /// The longest time for which a transaction tries again after its first conflict, and holds the horizon.
 pub const RETRY_LIMIT: Duration = Duration::from_secs(30);
@@ -32,6 +34,18 @@ impl Backend {
         }
     }
 
+    /// Whether the horizon can be behind the present. Without a cluster only a hold causes that, even if a tool has
+    /// opened the database with a clock that stands still.
+    #[inline]
+    pub(crate) fn may_lag(&self) -> bool {
+        match self {
+            Self::Local {
+                has_held_expiry, ..
+            } => has_held_expiry.load(Ordering::SeqCst),
+            Self::Node(_) => true,
+        }
+    }
+
     /// Whether a key with this deadline is alive only because the cluster has written nothing since.
     #[inline]
     pub fn is_overdue(&self, deadline_ms: u64) -> bool {
@@ -42,15 +56,19 @@ impl Backend {
 
     /// Tries to move the horizon past a deadline that [is overdue](Backend::is_overdue).
     pub async fn expire_up_to(&self, deadline_ms: u64) {
-        let Some(node) = self.node().filter(|_| self.is_overdue(deadline_ms)) else {
-            return;
-        };
-        let advance = async {
+        if self.is_overdue(deadline_ms) {
+            // After a failure the key expires later.
+            let _ = timeout(MAX_ADVANCE_WAIT, self.advance_horizon()).await;
+        }
+    }
+
+    /// In a cluster, commits an empty write and waits until this node has applied it.
+    pub(crate) async fn advance_horizon(&self) -> Result<()> {
+        if let Some(node) = self.node() {
             let written = node.propose(Write::batch(&mut WriteBatch::new())).await?;
-            node.wait_applied(written.id.index).await
-        };
-        // After a failure the key expires later.
-        let _ = timeout(MAX_ADVANCE_WAIT, advance).await;
+            node.wait_applied(written.id.index).await?;
+        }
+        Ok(())
     }
 
     /// Tries to move the horizon past all deadlines up to `due_ms` that have come.
@@ -69,7 +87,14 @@ impl Backend {
             RETRY_LIMIT
         };
         match self {
-            Self::Local { db, .. } => db.hold_expiry(limit),
+            Self::Local {
+                db,
+                has_held_expiry,
+                ..
+            } => {
+                has_held_expiry.store(true, Ordering::SeqCst);
+                db.hold_expiry(limit)
+            }
             Self::Node(node) => node.hold_expiry(limit),
         }
     }

@@ -25,7 +25,7 @@ pub mod write;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -282,6 +282,8 @@ pub enum Backend {
         stalled_ms: Arc<AtomicU64>,
         /// Shared by each transaction from the decision about its index marks to its commit.
         marking: Arc<parking_lot::RwLock<()>>,
+        /// Whether a transaction has ever held expiry back.
+        has_held_expiry: Arc<AtomicBool>,
     },
     /// A node of a cluster.
     Node(Arc<dyn Node>),

@@ -14,6 +14,7 @@
 //! The blocking pool is [`Parts::exec`]. Tests may supply an executor that runs one step at a time.
 
 pub(crate) mod namespaces;
+pub mod overdue;
 pub mod read;
 pub mod system;
 pub mod users;
@@ -117,6 +118,7 @@ impl Store {
             last_sync: Arc::default(),
             stalled_ms: Arc::default(),
             marking: Arc::default(),
+            has_held_expiry: Arc::default(),
         };
         Self::new(backend, parts)
     }

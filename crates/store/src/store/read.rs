@@ -17,8 +17,8 @@ use crate::store::system::subkey_namespace_name;
 /// A snapshot of a namespace and of its collections' subkeys, for commands that read more than one entry.
 #[derive(Clone, Debug)]
 pub struct CollectionSnapshot {
-    snapshot: Snapshot,
-    namespace: Namespace,
+    pub(super) snapshot: Snapshot,
+    pub(super) namespace: Namespace,
     subkeys: Option<Namespace>,
 }
 

@@ -179,14 +179,6 @@ impl Group {
         }
     }
 
-    /// The deadline of a key that an attempt without writes has read, if that is overdue. A commit would have failed.
-    fn overdue_read_ms(&self) -> Option<u64> {
-        let txn = &self.attempt.txn;
-        let deadline_ms = txn.writes.first_expiry_ms?;
-        let is_unchecked = txn.needs_current_time && txn.batch.is_empty();
-        (is_unchecked && self.executor.store.is_overdue(deadline_ms)).then_some(deadline_ms)
-    }
-
     /// After a conflict: holds expiry back, if it may have been the cause.
     async fn hold_expiry_if_lost(&mut self) -> Option<ExpiryHold> {
         let store = &self.executor.store;
@@ -214,18 +206,12 @@ impl Group {
             let now = executor.clock.monotonic();
             now >= *deadline.get_or_insert(now + RETRY_LIMIT)
         };
-        let mut has_advanced_time = false;
         // A leader that loses the lead makes a new attempt, which leaves out the jobs that nobody waits for.
         let mut began_as_leader = executor.store.node().is_some_and(|node| node.is_leader());
         loop {
             self.attempt(conflicts).await?;
             if executor.store.is_thawing() {
                 executor.store.wait_thawed().await;
-                continue;
-            }
-            if let Some(deadline_ms) = self.overdue_read_ms().filter(|_| !has_advanced_time) {
-                has_advanced_time = true;
-                executor.store.expire_up_to(deadline_ms).await;
                 continue;
             }
             let needs_barrier = self.needs_barrier();
@@ -250,21 +236,13 @@ impl Group {
             let reservations = &executor.reservations;
             let own = reservation.as_ref();
             if reservations.any() && reservations.blocks(txn.batch.reader(), own) {
-                if txn.has_upkeep {
-                    self.upkeep = Upkeep::Postponed;
-                    continue;
-                }
                 // Limit the wait: clients may disconnect and deadlines may pass, which only a new attempt notices.
                 let admitted =
                     timeout(RESERVATION_POLL, reservations.admit(&mut txn.batch, own)).await;
                 if admitted.is_err() && is_past_deadline() {
                     return Err(gave_up(conflicts));
                 }
-                let was_postponed = self.upkeep == Upkeep::Postponed;
-                if admitted.is_err()
-                    || was_postponed
-                    || done.iter().any(|member| member.turn.is_some())
-                {
+                if admitted.is_err() || done.iter().any(|member| member.turn.is_some()) {
                     self.upkeep = Upkeep::Allowed;
                     continue;
                 }

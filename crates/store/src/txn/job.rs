@@ -23,8 +23,6 @@ pub enum Upkeep {
     Skipped,
     /// The store takes no writes, for example because its disk is full. It may take them again at any moment.
     Refused,
-    /// Another transaction has reserved the keys, and reads must not wait for it.
-    Postponed,
 }
 
 /// The state of one attempt of a group.
@@ -48,9 +46,6 @@ pub struct Txn {
     /// Set by a step whose result depends on more than the read set, such as a scan or a missing namespace. Such a
     /// result counts only if the attempt began after a read barrier.
     pub needs_fresh_state: bool,
-    /// Set by a step that must not see a key which is alive only because the cluster has written nothing since its
-    /// deadline.
-    pub needs_current_time: bool,
     /// Set by a step that has made a write for which no client has asked.
     pub has_upkeep: bool,
     /// Whether steps may make such writes.
@@ -79,7 +74,6 @@ impl Txn {
         self.scans = Scans::default();
         self.recheck.clear();
         self.needs_fresh_state = false;
-        self.needs_current_time = false;
         self.has_upkeep = false;
         self.result_bytes = 0;
     }

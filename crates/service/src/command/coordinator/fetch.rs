@@ -19,7 +19,7 @@ use firn_shard::commit::owner::{ChunkCall, EntriesCall, LeaveCall, first_entries
 use firn_shard::commit::ranges::{BeginScanCall, ScanLog};
 use firn_shard::rpc::link::ClockReading;
 use firn_shard::rpc::message::Call;
-use firn_shard::scan::range::{ShardedEntries, ShardedScan};
+use firn_shard::scan::range::{ScanReader, ShardedEntries, ShardedScan};
 use firn_store::backend::batch::Batch;
 use firn_store::backend::{Consistency, ScopedNamespace};
 use firn_store::error::{Error, Result};
@@ -409,6 +409,10 @@ impl Reads {
             max_bytes: Some(max_bytes),
             consistency: Consistency::Linearizable,
             is_page: true,
+            reader: match self.ticket {
+                Some(_) => ScanReader::ExpiryHolder,
+                None => ScanReader::Transaction,
+            },
         };
         let entries = self.coordinator.scanner.scan_shards(&request).await?;
         let span = request.span;

@@ -1,0 +1,62 @@
+//! The [overdue](firn_store::store::overdue) keys of a pin.
+//!
+//! A pin cannot be taken again alone, and a new cut would have new overdue keys. So its owner waits for the horizon,
+//! and leaves out the keys that have lapsed. If one was written instead, a multi-get or a search starts again. A range
+//! may have been sent in part, so it keeps that key.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use firn_store::error::{Error, Result};
+
+use crate::scan::Scanner;
+use crate::scan::pins::Pin;
+
+/// Keys with their deadlines, in Unix milliseconds.
+pub(super) type Deadlines = BTreeMap<Vec<u8>, Option<u64>>;
+
+impl Scanner {
+    /// Those of the `overdue` keys that have expired without being written.
+    pub(super) async fn lapsed_keys(
+        &self,
+        pin: &Pin,
+        namespace: &str,
+        overdue: Deadlines,
+    ) -> Result<Deadlines> {
+        let snapshot = pin.snapshot_of(namespace)?;
+        let store = Arc::clone(&self.store);
+        let select = move || {
+            let mut lapsed = Deadlines::new();
+            for (key, deadline_ms) in overdue {
+                if store.has_lapsed(&snapshot, &key, deadline_ms)? {
+                    lapsed.insert(key, deadline_ms);
+                }
+            }
+            Ok(lapsed)
+        };
+        self.store.blocking(select).await
+    }
+
+    /// Waits for the horizon, and returns those of the `overdue` keys that it has passed.
+    ///
+    /// # Errors
+    /// `wrong_shard` if one of them was written, which makes the reader start again.
+    pub(super) async fn expire_in_pin(
+        &self,
+        pin: &Pin,
+        namespace: &str,
+        mut overdue: Deadlines,
+    ) -> Result<Deadlines> {
+        self.store
+            .wait_for_expiry(pin.time, self.members.request_timeout())
+            .await?;
+        let horizon_ms = self.store.backend.expiry_horizon_ms();
+        overdue.retain(|_, deadline_ms| *deadline_ms <= Some(horizon_ms));
+        let count = overdue.len();
+        let lapsed = self.lapsed_keys(pin, namespace, overdue).await?;
+        if lapsed.len() < count {
+            return Err(Error::wrong_shard());
+        }
+        Ok(lapsed)
+    }
+}
