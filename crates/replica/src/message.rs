@@ -58,6 +58,8 @@ pub const MAX_CHUNK_BYTES: usize = 4 << 20;
 const KIND_ADDRESS_UPDATE: u8 = 11;
 /// The kind of [`Request::Forward`] and of its answer.
 const KIND_FORWARD: u8 = 15;
+/// The kind of [`Request::VouchedReadIndex`].
+const KIND_VOUCHED_READ_INDEX: u8 = 24;
 /// The kind of [`Request::Ping`] and of its answer.
 const KIND_PING: u8 = 16;
 /// The kind of [`Request::DiskHealth`] and of its answer.
@@ -188,6 +190,14 @@ pub enum Request {
     Transfer(TransferRequest),
     /// Asks the leader which index must be applied before a linearizable read.
     ReadIndex,
+    /// Like [`Request::ReadIndex`], and confirms the leader as the response to a heartbeat would. Older builds refuse
+    /// it as malformed.
+    VouchedReadIndex {
+        /// The sender (see [`Request::claimed_sender`]).
+        from: NodeId,
+        /// The sender's term at a moment after its reads had arrived.
+        term: u64,
+    },
     /// Forwards client writes to the leader.
     Propose(Vec<Write>),
     /// Starts or resumes a snapshot transfer.
@@ -578,6 +588,12 @@ impl Request {
                 out
             }
             Self::ReadIndex => begin(5),
+            Self::VouchedReadIndex { from, term } => {
+                let mut out = begin(KIND_VOUCHED_READ_INDEX);
+                put_varint_u64(&mut out, *from);
+                put_varint_u64(&mut out, *term);
+                out
+            }
             Self::Ping => begin(KIND_PING),
             Self::LogSample(indexes) => with_body(KIND_LOG_SAMPLE, indexes),
             Self::Digest(request) => with_body(KIND_DIGEST, request),
@@ -661,7 +677,8 @@ impl Request {
     /// Returns the node ID in a request that a node may send only about itself. The transport must compare it with the
     /// sender's ID.
     pub fn claimed_sender(bytes: &Bytes) -> Option<NodeId> {
-        let (KIND_ADDRESS_UPDATE, body) = split("request", bytes).ok()? else {
+        let (KIND_ADDRESS_UPDATE | KIND_VOUCHED_READ_INDEX, body) = split("request", bytes).ok()?
+        else {
             return None;
         };
         Reader::new(body).varint_u64()
@@ -684,6 +701,12 @@ impl Request {
                 }))
             }),
             5 => decode_all(WHAT, body, |_| Some(Self::ReadIndex)),
+            KIND_VOUCHED_READ_INDEX => decode_all(WHAT, body, |r| {
+                Some(Self::VouchedReadIndex {
+                    from: r.varint_u64()?,
+                    term: r.varint_u64()?,
+                })
+            }),
             6 => {
                 let parts = decode_all(WHAT, body, |r| {
                     let mut parts = Vec::new();
@@ -1088,6 +1111,7 @@ mod tests {
             (any_vote(), any::<u64>(), of(any_log_id()))
                 .prop_map(|(from, to, last)| Request::Transfer(TransferRequest { from, to, last })),
             Just(Request::ReadIndex),
+            any::<(u64, u64)>().prop_map(|(from, term)| Request::VouchedReadIndex { from, term }),
             vec(any_write(), 0..4).prop_map(Request::Propose),
             (any_vote(), meta, vec(file, 0..4))
                 .prop_map(|(vote, meta, files)| Request::SnapshotOffer { vote, meta, files }),
@@ -1267,6 +1291,9 @@ mod tests {
         };
         let request = Bytes::from(Request::AddressUpdate(200, member).encode());
         assert_eq!(request, &b"\x01\x0b\0\0\0\0\xc8\x01\x03a:1\x03a:2\0"[..]);
+        assert_eq!(Request::claimed_sender(&request), Some(200));
+        let request = Bytes::from(Request::VouchedReadIndex { from: 200, term: 7 }.encode());
+        assert_eq!(request, &b"\x01\x18\0\0\0\0\xc8\x01\x07"[..]);
         assert_eq!(Request::claimed_sender(&request), Some(200));
         assert_eq!(
             Request::claimed_sender(&Request::ReadIndex.encode().into()),

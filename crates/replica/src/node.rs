@@ -5,7 +5,7 @@
 //! run on the engine's. [`Node`] is a handle that any thread may use. [`Node::start_thread`] creates the thread; a
 //! simulator instead calls [`Node::start`] for many nodes in one runtime.
 //!
-//! * *Proposals.* Writes are queued. While [`ENTRIES_IN_FLIGHT`] entries await a quorum, new writes are batched into
+//! * *Proposals.* Writes are queued. While the leader may not propose (see `pacing`), new writes are batched into
 //!   the next entry, so many clients share one log write, one sync and one message per follower. If more writes are
 //!   expected shortly, the leader waits for them and keeps only one entry in flight (see `batching`). A follower
 //!   forwards its queue to the leader as one request. A write is forwarded only once, so it cannot loop between two
@@ -13,7 +13,7 @@
 //! * *Validation.* The leader reads the keys of conditions and checks read sets before it proposes a write, in the
 //!   background if that needs the disk (see `validation`).
 //! * *Reads.* Reads are queued too. One quorum round serves all reads that arrived before it started. Each read then
-//!   waits until the node has applied the read index.
+//!   waits until the node has applied the read index. A follower of three needs no such round (see `reads`).
 //! * *Maintenance.* When the log exceeds its budget, the node takes a snapshot and purges old entries. The leader
 //!   completes any membership change that was left in a joint configuration.
 //! * *Time.* Expiry uses the timestamps in entries (see `time`). While values can expire, the leader advances that time
@@ -103,6 +103,7 @@ mod maintenance;
 mod members;
 mod monitoring;
 mod options;
+mod pacing;
 mod peer_repair;
 mod proposals;
 mod reads;
@@ -120,9 +121,9 @@ pub use crate::node::options::{NodeEnv, NodeOptions};
 pub use crate::node::start::NodeThread;
 pub use crate::raft::config::Timing;
 
-/// Maximum number of write entries that await a quorum at once. With one, a write that just misses an entry waits for
-/// two round trips. With many, batches are small.
-pub const ENTRIES_IN_FLIGHT: usize = 2;
+/// Maximum number of write entries that await a quorum at once. Each takes up to two requests of a follower's
+/// pipeline: its own, and the one that tells its commit.
+pub const ENTRIES_IN_FLIGHT: usize = 12;
 
 /// No further writes are added to an entry once it has this many bytes.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;

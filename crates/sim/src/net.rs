@@ -61,6 +61,7 @@ fn introduced_in(request: &Request) -> u16 {
         | Request::LogSample(_)
         | Request::Digest(_)
         | Request::Comparison(_) => formats::NEWEST,
+        Request::VouchedReadIndex { .. } => formats::NEWEST,
         _ => 0,
     }
 }
@@ -82,6 +83,8 @@ struct State {
     /// Addresses learned outside the membership, as `(observer, node, address)`.
     discovered: BTreeSet<(NodeId, NodeId, String)>,
     network_faults: NetworkFaults,
+    /// The time that every message takes, before any random delay.
+    latency: Duration,
     /// The arrival time of the last message per link and class, used to keep messages in order.
     last: BTreeMap<(NodeId, NodeId, Class), Instant>,
     /// A running hash of every message and its arrival time.
@@ -127,6 +130,7 @@ impl Net {
             moved: BTreeMap::new(),
             discovered: BTreeSet::new(),
             network_faults: HEALTHY,
+            latency: Duration::ZERO,
             last: BTreeMap::new(),
             trace: 0,
             delivered: 0,
@@ -247,6 +251,11 @@ impl Net {
         self.0.lock().network_faults = network_faults;
     }
 
+    /// Makes every message take this much longer.
+    pub fn set_latency(&self, latency: Duration) {
+        self.0.lock().latency = latency;
+    }
+
     /// Mixes an event into the trace hash.
     pub fn record_event(&self, what: &[u8], by: u64) {
         let state = &mut *self.0.lock();
@@ -263,7 +272,7 @@ impl Net {
             let delay = state.rng.between(0, network_faults.max_delay_ms * 1000);
             let last = state.last.entry((from, to, class));
             let last = last.or_insert_with(Instant::now);
-            *last = (*last).max(Instant::now() + Duration::from_micros(delay));
+            *last = (*last).max(Instant::now() + state.latency + Duration::from_micros(delay));
             arrivals.push(*last);
         }
         if network_faults.repeat > 0.0
@@ -403,8 +412,10 @@ impl Transport for Link {
             self.invariant_checker.snapshot_sent(to.id, last.index);
         }
         if !self.net.supports(self.from, &request) {
-            if let Ok(Request::LogSample(_)) = Request::decode(&request) {
-                // An older build follows a leader without asking, as this one does after such a refusal.
+            if let Ok(Request::LogSample(_) | Request::VouchedReadIndex { .. }) =
+                Request::decode(&request)
+            {
+                // An older build does without these requests, as this one does after such a refusal.
                 let refusal = Response::Refused(Refusal::Malformed(String::new()));
                 return Box::pin(std::future::ready(Ok(refusal.encode().into())));
             }

@@ -1,19 +1,37 @@
 //! Read indexes, confirmed by a quorum or by the leader's lease.
+//!
+//! A leader's commit index covers every acknowledged write if it has committed in its term, and no later leader
+//! existed when the read arrived. A quorum shows the latter by still having that term at any moment after the arrival.
+//!
+//! Usually the leader collects that evidence with a round of heartbeats. But a follower's request *vouches* for the
+//! follower: it carries the term that the follower had after its reads arrived. If the two nodes are a quorum, the
+//! leader answers at once. No clock takes part, and the target of a transfer also needs the vote of one of the two.
+//! The round remains for learners, for more than three voters, and while the membership changes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use openraft::{ReadPolicy, ServerState};
+use openraft::{RaftState, ReadPolicy, ServerState};
 use openraft_rt::WatchReceiver;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout;
 
 use crate::error::{Error, Result};
-use crate::message::{Request, Response};
-use crate::node::{Inner, Leader, Node};
+use crate::message::{Refusal, Request, Response};
+use crate::node::{Inner, Leader, NO_TERM, Node};
 use crate::planted::{self, Bug};
-use crate::raft::errors::{read_error, refused};
+use crate::raft::config::{Types, log_id, vote};
+use crate::raft::errors::{read_error, refusal, refused};
 use crate::raft::rt::LocalInstant;
 use crate::replicator::ReadLevel;
 use crate::transport::{Class, Peer};
+use crate::types::NodeId;
+
+/// Maximum number of a follower's unanswered requests for a read index.
+const REQUESTS_IN_FLIGHT: u32 = 8;
+/// The least time for which reads gather behind an unanswered request, so that they share the next one.
+const MIN_REQUEST_DISTANCE: Duration = Duration::from_millis(1);
 
 pub(super) struct PendingRead {
     pub(super) is_forwarded: bool,
@@ -94,51 +112,170 @@ impl Inner {
         }
     }
 
-    async fn request_read_index(&self, leader: &Peer) -> Result<u64> {
-        let request = Request::ReadIndex.encode().into();
-        let timeout = self.options.timing.election_max * 2;
-        let call = self
-            .node_env
-            .transport
-            .call(leader, Class::Urgent, request, timeout);
-        let bytes = call.await.map_err(|_| Error::NoQuorum)?;
-        match Response::decode(&bytes)? {
-            Response::ReadIndex(index) => Ok(index),
-            Response::Refused(refusal) => Err(refused(refusal)),
-            other => Err(Error::Protocol(format!("{other:?}"))),
+    /// Answers another node's request after a quorum round.
+    pub(super) async fn handle_read_index(&self) -> Response {
+        let (answer, answered) = oneshot::channel();
+        self.reads.push(PendingRead {
+            is_forwarded: true,
+            answer,
+        });
+        match answered.await.unwrap_or(Err(Error::Closed)) {
+            Ok(index) => Response::ReadIndex(index),
+            Err(error) => Response::Refused(refusal(error)),
         }
+    }
+
+    /// Answers the request of a node that had `term` after its reads arrived, without a quorum round if possible.
+    pub(super) async fn handle_vouched_read_index(&self, from: NodeId, term: u64) -> Response {
+        if self.is_leader() && self.is_time_fresh() {
+            // Raft's metrics may lag behind a vote or a membership, so ask its task.
+            let index = self
+                .raft
+                .with_raft_state(move |state| vouched_index(state, from, term));
+            if let Ok(Some(index)) = index.await {
+                return Response::ReadIndex(index);
+            }
+        }
+        self.handle_read_index().await
+    }
+
+    async fn ask_leader(&self, leader: &Peer, request: Request) -> Result<Response> {
+        let time_limit = self.options.timing.election_max * 2;
+        let transport = &self.node_env.transport;
+        let call = transport.call(leader, Class::Urgent, request.encode().into(), time_limit);
+        let bytes = call.await.map_err(|_| Error::NoQuorum)?;
+        Ok(Response::decode(&bytes)?)
+    }
+}
+
+/// The read index, if this node leads in `term` and forms a quorum with `follower`.
+fn vouched_index(state: &RaftState<Types>, follower: NodeId, term: u64) -> Option<u64> {
+    let leader = vote(state.vote_ref());
+    let committed = log_id(state.local_committed()?);
+    if state.server_state != ServerState::Leader || leader.term != term || committed.term != term {
+        return None;
+    }
+    let members = state.membership_state.effective();
+    let [voters] = &members.membership().get_joint_config()[..] else {
+        return None;
+    };
+    let is_settled = members.log_id().as_ref() <= state.local_committed();
+    let confirming = voters
+        .iter()
+        .filter(|id| [leader.node, follower].contains(id));
+    let is_quorum = confirming.count() > voters.len() / 2;
+    (is_settled && is_quorum).then_some(committed.index)
+}
+
+/// A follower's requests for read indexes. They overlap, so that a read does not wait for the request before its own.
+struct Requester {
+    inner: Arc<Inner>,
+    slots: Arc<Semaphore>,
+    /// How long the last successful request took.
+    latency_micros: AtomicU64,
+    /// The last term whose leader did not know vouched requests. A leader that restarts gets a new term.
+    unvouched_term: AtomicU64,
+}
+
+impl Requester {
+    /// Sends one request for `reads`, and returns when the next may follow.
+    async fn send(
+        self: &Arc<Self>,
+        leader: Peer,
+        reads: Vec<PendingRead>,
+        slot: OwnedSemaphorePermit,
+    ) {
+        let this = Arc::clone(self);
+        let request = self.inner.spawn(async move {
+            let begin = this.inner.monotonic();
+            let result = this.request_index(&leader).await;
+            if result.is_ok() {
+                let micros = this.inner.monotonic().saturating_sub(begin).as_micros() as u64;
+                this.latency_micros.store(micros, Ordering::Relaxed);
+            }
+            answer_all(reads, &result);
+            drop(slot);
+        });
+        let latency = Duration::from_micros(self.latency_micros.load(Ordering::Relaxed));
+        let distance = MIN_REQUEST_DISTANCE.max(latency / REQUESTS_IN_FLIGHT);
+        // The request goes on in its own task.
+        let _ = timeout(distance, request).await;
+    }
+
+    async fn request_index(&self, leader: &Peer) -> Result<u64> {
+        let inner = &self.inner;
+        // The log has a vote before any other node learns of it.
+        let term = inner.log.vote().ok_or(Error::NoQuorum)?.term;
+        if self.unvouched_term.load(Ordering::Relaxed) != term {
+            let request = Request::VouchedReadIndex {
+                from: inner.id,
+                term,
+            };
+            let response = inner.ask_leader(leader, request).await?;
+            if !matches!(response, Response::Refused(Refusal::Malformed(_))) {
+                return index_of(response);
+            }
+            self.unvouched_term.store(term, Ordering::Relaxed);
+        }
+        index_of(inner.ask_leader(leader, Request::ReadIndex).await?)
+    }
+}
+
+fn index_of(response: Response) -> Result<u64> {
+    match response {
+        Response::ReadIndex(index) => Ok(index),
+        Response::Refused(refusal) => Err(refused(refusal)),
+        other => Err(Error::Protocol(format!("{other:?}"))),
+    }
+}
+
+fn answer_all(reads: impl IntoIterator<Item = PendingRead>, result: &Result<u64>) {
+    for read in reads {
+        let outcome = match result {
+            Ok(index) => Ok(*index),
+            Err(Error::NotLeader { leader }) => Err(Error::NotLeader { leader: *leader }),
+            Err(Error::Failed(detail)) => Err(Error::Failed(detail.clone())),
+            Err(_) => Err(Error::NoQuorum),
+        };
+        // The caller may have dropped the receiver.
+        let _ = read.answer.send(outcome);
     }
 }
 
 /// Task that serves read-index requests. One quorum round, or one request to the leader, serves all queued reads.
 pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
+    let requester = Arc::new(Requester {
+        inner: Arc::clone(&inner),
+        slots: Arc::new(Semaphore::new(REQUESTS_IN_FLIGHT as usize)),
+        latency_micros: AtomicU64::new(0),
+        unvouched_term: AtomicU64::new(NO_TERM),
+    });
     while inner.reads.wait_non_empty(&inner.is_closed).await.is_some() {
-        let waiting: Vec<PendingRead> = inner.reads.items.lock().drain(..).collect();
-        let (result, was_forwarded) = match inner.leader() {
-            Leader::Me => match inner.quorum_index().await {
-                Ok(index) => (inner.fresh_read_index(index).await, false),
-                refused => (refused, false),
-            },
-            Leader::Other(peer) if waiting.iter().any(|read| !read.is_forwarded) => {
-                (inner.request_read_index(&peer).await, true)
+        // Another node may lead by the time that a slot is free, so wait for it first.
+        let Ok(slot) = Arc::clone(&requester.slots).acquire_owned().await else {
+            return;
+        };
+        let mut waiting: Vec<PendingRead> = inner.reads.items.lock().drain(..).collect();
+        match inner.leader() {
+            Leader::Me => {
+                let result = match inner.quorum_index().await {
+                    Ok(index) => inner.fresh_read_index(index).await,
+                    refused => refused,
+                };
+                answer_all(waiting, &result);
             }
             Leader::Other(peer) => {
+                // Their senders mistook this node for the leader, and must ask the leader themselves.
+                let forwarded = waiting.extract_if(.., |read| read.is_forwarded);
                 let leader = Some(peer.id);
-                (Err(Error::NotLeader { leader }), false)
+                answer_all(forwarded, &Err(Error::NotLeader { leader }));
+                if !waiting.is_empty() {
+                    requester.send(peer, waiting, slot).await;
+                }
             }
-            Leader::Unknown | Leader::Isolated => (Err(inner.no_leader_error()), false),
-        };
-        for read in waiting {
-            let outcome = match &result {
-                // The sender mistook this node for the leader. It must ask the leader itself.
-                _ if was_forwarded && read.is_forwarded => Err(Error::NotLeader { leader: None }),
-                Ok(index) => Ok(*index),
-                Err(Error::NotLeader { leader }) => Err(Error::NotLeader { leader: *leader }),
-                Err(Error::Failed(detail)) => Err(Error::Failed(detail.clone())),
-                Err(_) => Err(Error::NoQuorum),
-            };
-            // The caller may have dropped the receiver.
-            let _ = read.answer.send(outcome);
+            Leader::Unknown | Leader::Isolated => {
+                answer_all(waiting, &Err(inner.no_leader_error()))
+            }
         }
     }
 }

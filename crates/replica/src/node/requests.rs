@@ -7,7 +7,6 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest,
 };
 use openraft_rt::WatchReceiver;
-use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
 use crate::machine::Snapshot;
@@ -17,7 +16,6 @@ use crate::message::{
 };
 use crate::node::Inner;
 use crate::node::forward::RunningRequest;
-use crate::node::reads::PendingRead;
 use crate::node::writes::Source;
 use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote};
 use crate::raft::errors::{raft_vote_request, refusal, vote_response};
@@ -61,16 +59,9 @@ impl Inner {
                 }
             }
             Request::Transfer(request) => self.begin_transfer(request).await,
-            Request::ReadIndex => {
-                let (answer, answered) = oneshot::channel();
-                self.reads.push(PendingRead {
-                    is_forwarded: true,
-                    answer,
-                });
-                match answered.await.unwrap_or(Err(Error::Closed)) {
-                    Ok(index) => Response::ReadIndex(index),
-                    Err(error) => Response::Refused(refusal(error)),
-                }
+            Request::ReadIndex => self.handle_read_index().await,
+            Request::VouchedReadIndex { from, term } => {
+                self.handle_vouched_read_index(from, term).await
             }
             Request::Propose(writes) => {
                 let _running = RunningRequest::begin(&self.forwarded_requests);

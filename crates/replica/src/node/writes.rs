@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_engine::{Db, formats};
 use openraft::errors::ClientWriteError;
-use openraft_rt::Instant as _;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
@@ -19,16 +18,13 @@ use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::admission::Admission;
 use crate::node::holds::Holds;
+use crate::node::pacing::{Flight, Pacer};
 use crate::node::validation::{Draft, Findings, Validated, Validation};
-use crate::node::{
-    ENTRIES_IN_FLIGHT, Inner, Leader, MAINTENANCE_INTERVAL, MAX_BATCH_BYTES, MAX_BATCH_WRITES,
-    Queue,
-};
+use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, MAX_BATCH_BYTES, MAX_BATCH_WRITES, Queue};
 use crate::outcome::Outcome;
 use crate::planted::{self, Bug};
 use crate::raft::config::{CommittedLeaderId, Data, Reply, log_id};
 use crate::raft::errors::refused;
-use crate::raft::rt::LocalInstant;
 use crate::shard::rows::USERS_NAMESPACE;
 use crate::transport::{BoxFuture, Class, Peer, TransportError};
 use crate::types::LogId;
@@ -117,8 +113,7 @@ pub(super) struct Writes {
     /// Number of queued writes.
     count: AtomicUsize,
     batcher: Mutex<Batcher>,
-    /// When the last entry completed.
-    last_completed_at: Mutex<Option<LocalInstant>>,
+    pacer: Mutex<Pacer>,
     /// The `StateMachine::rotation_due` token for which a flush marker was last proposed.
     rotation_proposed: AtomicU64,
     /// Number of entries that await a quorum.
@@ -282,32 +277,37 @@ impl Inner {
         matches!(self.leader(), Leader::Me) && !self.is_closed.load(Ordering::Acquire)
     }
 
+    /// How long the next entry must wait. `None` means until an entry or a handover has completed.
+    fn entry_delay(&self) -> Option<Duration> {
+        let writes = &self.writes;
+        let pacer = writes.pacer.lock();
+        let is_batching =
+            pacer.is_closed_loop() && !writes.batcher.lock().allows_pipelining(writes.count());
+        if self.handover.is_running() || is_batching && !writes.is_idle() {
+            return None;
+        }
+        pacer.delay(self.monotonic())
+    }
+
     /// Waits until another entry may be in flight, or this node is no longer the leader.
     async fn wait_for_slot(&self) {
-        let has_slot = || {
-            let batcher = self.writes.batcher.lock();
-            let limit = if batcher.allows_pipelining(self.writes.count()) {
-                ENTRIES_IN_FLIGHT
-            } else {
-                1
-            };
-            self.writes.in_flight.load(Ordering::Acquire) < limit && !self.handover.is_running()
-        };
-        while !has_slot() && self.is_leader() {
+        loop {
             // Wake up periodically, because the entries of a partitioned leader never complete.
-            let _ = timeout(MAINTENANCE_INTERVAL, self.writes.slot_freed.notified()).await;
+            let delay = self.entry_delay().unwrap_or(MAINTENANCE_INTERVAL);
+            if delay.is_zero() || !self.is_leader() {
+                return;
+            }
+            let _ = timeout(delay, self.writes.slot_freed.notified()).await;
         }
     }
 
     /// Waits briefly for expected writes, to form a larger batch (see [`Batcher`]).
     async fn wait_for_batch(&self) {
         let writes = &self.writes;
-        let idle = writes
-            .last_completed_at
-            .lock()
-            .map_or(Duration::MAX, |last_completed_at| {
-                LocalInstant::now() - last_completed_at
-            });
+        if !writes.pacer.lock().is_closed_loop() {
+            return;
+        }
+        let idle = writes.pacer.lock().idle_time(self.monotonic());
         let wanted = writes.batcher.lock().batch_target(writes.count(), idle);
         let Some((target_writes, limit)) = wanted else {
             return;
@@ -406,6 +406,11 @@ impl Inner {
             return;
         };
         let data = Data(builder.finish());
+        let flight = Flight {
+            writes: count,
+            bytes: data.0.len(),
+            proposed_at: self.monotonic(),
+        };
         self.charge_admission(data.0.len());
         let reservation = self.reserve_log_bytes(data.0.len() as u64);
         let (sender, outcome) = oneshot::channel();
@@ -421,6 +426,8 @@ impl Inner {
             return;
         }
         let sent = self.writes.batcher.lock().proposed(count);
+        let arrivals = pending.iter().map(|group| group.queued_at);
+        self.writes.pacer.lock().proposed(flight, arrivals);
         self.writes.in_flight.fetch_add(1, Ordering::AcqRel);
         let inner = Arc::clone(self);
         self.spawn(async move {
@@ -428,7 +435,7 @@ impl Inner {
             drop(reservation);
             let writes = &inner.writes;
             writes.batcher.lock().done(sent, writes.count());
-            *writes.last_completed_at.lock() = Some(LocalInstant::now());
+            writes.pacer.lock().completed(flight, inner.monotonic());
             inner.writes.in_flight.fetch_sub(1, Ordering::AcqRel);
             inner.writes.slot_freed.notify_one();
             inner.writes.holds.entry_completed();

@@ -15,6 +15,7 @@ mod shards;
 mod slow_disks;
 mod space;
 mod states;
+mod waits;
 mod writes;
 
 #[cfg(feature = "planted-bugs")]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_io::rng::Rng;
+use firn_replica::node::ENTRIES_IN_FLIGHT;
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Error, Replicator};
 use firn_sim::cluster::put;
@@ -97,7 +98,7 @@ fn an_isolated_leader_does_not_propose_queued_writes() {
             }
         }
         let proposed = node.stats().entries - entries;
-        assert!(proposed <= 2, "{proposed} entries");
+        assert!(proposed <= ENTRIES_IN_FLIGHT as u64, "{proposed} entries");
         cluster.settle().await.unwrap();
         assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
     });
