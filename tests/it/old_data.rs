@@ -9,6 +9,7 @@
 //! `UPDATE=1 cargo xtask compat` regenerates the archives. That is needed only after a change to the data below.
 
 mod collections;
+mod documents;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -218,6 +219,9 @@ impl Stage {
     fn write(self, client: &mut Client, release: Release) {
         let (name, prefix) = (self.name, format!("{}:", self.name));
         write_strings(client, &prefix);
+        if release == Release::Previous {
+            documents::write(client, &prefix);
+        }
         if release != Release::First {
             for line in redis_types().0 {
                 client.line(&prefix, &line);
@@ -236,6 +240,9 @@ impl Stage {
     fn check_keys(self, client: &mut Client, release: Release) {
         let prefix = format!("{}:", self.name);
         check_strings(client, &prefix);
+        if release == Release::Previous {
+            documents::check(client, &prefix);
+        }
         if release != Release::First {
             for (line, reply) in redis_types().1 {
                 assert_eq!(client.line(&prefix, line), reply, "{prefix} {line}");
@@ -246,6 +253,9 @@ impl Stage {
     /// Checks the keys, and also the data that a dump of the default namespace omits.
     fn check(self, client: &mut Client, release: Release) {
         self.check_keys(client, release);
+        if release == Release::Previous {
+            documents::check_indexes(client, &format!("{}:", self.name));
+        }
         let other = format!("/v1/ns/other/keys/{}:text", self.name);
         assert_eq!(client.ok("GET", &other, b""), b"other");
         if release != Release::First {
@@ -396,6 +406,11 @@ fn data_of_the_third_release_opens() {
 }
 
 #[test]
+fn data_of_the_fourth_release_opens() {
+    check(Release::Fourth, &fixture(Release::Fourth));
+}
+
+#[test]
 fn data_of_the_previous_release_opens() {
     check(Release::Previous, &fixture(Release::Previous));
 }
@@ -408,6 +423,7 @@ mod compat {
     fn newly_written_data_of_each_release_opens() {
         for release in [
             Release::Previous,
+            Release::Fourth,
             Release::Third,
             Release::Second,
             Release::First,

@@ -11,6 +11,8 @@ pub(crate) enum Release {
     /// Format version 5: rank indexes and shards.
     Third,
     /// Version 0.1.1, with format version 7.
+    Fourth,
+    /// Version 0.1.2, with format version 8: JSON documents and secondary indexes.
     Previous,
 }
 
@@ -20,7 +22,8 @@ impl Release {
             Self::First => "f80d08f",
             Self::Second => "85ffdcf",
             Self::Third => "ca96fc6",
-            Self::Previous => "9cb12102",
+            Self::Fourth => "9cb12102",
+            Self::Previous => "4d1be250",
         }
     }
 
@@ -30,6 +33,7 @@ impl Release {
             Self::First => "FIRN_FIRST_RELEASE",
             Self::Second => "FIRN_SECOND_RELEASE",
             Self::Third => "FIRN_THIRD_RELEASE",
+            Self::Fourth => "FIRN_FOURTH_RELEASE",
             Self::Previous => "FIRN_PREVIOUS_RELEASE",
         };
         let commit = self.commit();
