@@ -34,7 +34,7 @@ use crate::script::limits;
 use crate::state::Redis;
 use crate::table::COMMANDS;
 use crate::wait::{WaitKind, WaitSpec};
-use crate::{prefetch, read_ahead, wire};
+use crate::{prefetch, read_ahead, stored_reply};
 
 /// A pipeline ends once its replies have this many bytes.
 const MAX_PIPELINE_REPLY_BYTES: usize = 1 << 20;
@@ -175,10 +175,11 @@ impl CommandJob {
             match status {
                 RequestStatus::NotApplied => {}
                 RequestStatus::Applied(answer) => {
-                    let answer =
-                        wire::decode_answer(answer).and_then(|(_, answer)| answer.transpose());
-                    let lost = || Err(unknown("the request was applied, but its reply is lost"));
-                    return answer.unwrap_or_else(lost).map(Some);
+                    let version = slot.as_ref().map_or(0, |slot| slot.version);
+                    let lost = || Err(unknown(dedup::REPLY_LOST));
+                    return stored_reply::decode(answer, version)
+                        .unwrap_or_else(lost)
+                        .map(Some);
                 }
                 RequestStatus::Superseded => {
                     return Err(unknown(
@@ -608,15 +609,8 @@ impl Job for CommandJob {
             return Ok(());
         };
         let answer = self.take_answer();
-        // Cache an empty answer, which is reported as lost, if the reply is the write's version: that is not known yet.
-        let mut cached = if self.context.replies_with_version() {
-            Vec::new()
-        } else {
-            wire::encode_answer(&answer, delivery.is_version_1, notify::COMMAND)
-        };
-        if cached.len() > dedup::MAX_REPLY_BYTES {
-            cached.clear();
-        }
+        let ends_with_version = self.context.replies_with_version() && !self.run.writes.is_empty();
+        let cached = stored_reply::encode(&answer, delivery.is_version_1, ends_with_version);
         self.run.answer = Some(answer);
         let value = id.value(&cached);
         let write = PendingWrite {

@@ -9,7 +9,7 @@
 //! | `state` | [`Redis`], the state that all clients share |
 //! | `scripts`, `cursors`, `encodings`, `maxmemory`, `key_counts` | the parts of that state |
 //! | `message` | pub/sub messages |
-//! | `wire`, `chunk` | requests and entries, as nodes send them to each other |
+//! | `wire`, `stored_reply`, `chunk` | requests and entries, as nodes send them to each other |
 //! | `content` | the bytes of segmented strings and JSON documents, for other protocols |
 //! | `typed_values` | collections, as reads, scans and watches of other protocols report them |
 //! | `gc` | garbage collection of orphaned subkeys |
@@ -87,6 +87,7 @@ pub mod search;
 pub mod snapshot_dumper;
 pub mod spec;
 pub mod state;
+mod stored_reply;
 pub mod string_value;
 mod supervisor;
 pub mod table;

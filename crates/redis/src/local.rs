@@ -99,7 +99,12 @@ impl Redis {
         loop {
             let watched = request.watched.iter().map(|watched| &watched.key[..]);
             let executor = self.store.executor();
-            let latches = executor.latches_of(request.commands.keys().chain(watched));
+            // A settlement must not queue behind the try that it withdraws.
+            let latches = if origin.only_resolves {
+                Vec::new()
+            } else {
+                executor.latches_of(request.commands.keys().chain(watched))
+            };
             let mut receipt = None;
             if !job.is_too_slow {
                 (job, receipt) = if max_wait.is_none() && !request.may_wait() {

@@ -9,6 +9,9 @@
 //!             13  a step of a shard: its causes, the step (see `shard::step`), then the body of kind 1
 //!             14  n varint, n times: observation (see `observation`), then a write with n conditions; only in the log
 //!             15  a read set (bytes), then a write of kind 1; only on its way to the leader
+//!             16  the ID of this try, then a write of any kind above but 12 (see `receipts`)
+//!             17  the ID of a try to settle, then an empty write of kind 1
+//! ID           process u64 | slot u32 | number u64
 //! read set     expiry: optional varint | n varint, n times: namespace varint | start bytes | end: optional bytes
 //!              | version varint
 //! requirements n varint, n times: namespace varint | key bytes | condition
@@ -32,7 +35,7 @@
 //!
 //! **Stored on disk and sent between nodes: never change or reuse a kind.**
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use firn_engine::batch::{BatchReader, Condition, Requirement, Ttl};
 use firn_engine::key::{Kind, NamespaceId};
 use firn_engine::options::{MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES};
@@ -42,6 +45,8 @@ use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u32, put_var
 
 use crate::codec::{DecodeError, decode_all};
 use crate::observation::Observation;
+use crate::receipts::Label;
+use crate::request_id::RequestId;
 use crate::shard::apply::StepWrite;
 use crate::shard::{Causes, Step};
 use crate::wire::Wire;
@@ -66,6 +71,8 @@ const KIND_UPGRADE: u8 = 12;
 const KIND_STEP: u8 = 13;
 const KIND_OBSERVED: u8 = 14;
 const KIND_READ_SET: u8 = 15;
+const KIND_TRY: u8 = 16;
+const KIND_SETTLE: u8 = 17;
 
 /// One encoded client write, which is applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +80,8 @@ pub struct Write {
     bytes: Bytes,
     /// Relative TTLs, ordered by their offset in `bytes`.
     ttls: Vec<Ttl>,
+    /// It precedes `bytes` in a message and in the log.
+    label: Option<Label>,
 }
 
 /// Sets the expiry fields of an encoded write to `time_ms` plus their TTLs.
@@ -126,6 +135,7 @@ impl Write {
         Self {
             bytes: out.into(),
             ttls: ttl_list,
+            label: None,
         }
     }
 
@@ -133,7 +143,47 @@ impl Write {
         Self {
             bytes: bytes.into(),
             ttls: Vec::new(),
+            label: None,
         }
+    }
+
+    /// This write as the try with this ID, whose owner [settles](Write::settle) it after an unknown outcome. Requires
+    /// format version [`RECEIPTS`](firn_engine::formats::RECEIPTS).
+    #[must_use]
+    pub fn with_id(mut self, id: Option<RequestId>) -> Self {
+        self.label = id.map(Label::Try);
+        self
+    }
+
+    /// A write whose outcome is the final outcome of the try with this ID (see [`crate::receipts`]).
+    pub fn settle(id: RequestId) -> Self {
+        Self {
+            label: Some(Label::Settle(id)),
+            ..Self::batch(&mut WriteBatch::new())
+        }
+    }
+
+    pub(crate) fn has_id(&self) -> bool {
+        self.label.is_some()
+    }
+
+    /// Appends the write as a byte string, with `observations` behind its label.
+    pub(crate) fn put(&self, out: &mut Vec<u8>, observations: &[u8]) {
+        let label_bytes = self.label.map_or(0, |_| 1 + RequestId::BYTES);
+        put_varint_u64(
+            out,
+            (label_bytes + observations.len() + self.bytes.len()) as u64,
+        );
+        if let Some(label) = self.label {
+            let (kind, id) = match label {
+                Label::Try(id) => (KIND_TRY, id),
+                Label::Settle(id) => (KIND_SETTLE, id),
+            };
+            out.push(kind);
+            id.encode(out);
+        }
+        out.extend_from_slice(observations);
+        out.extend_from_slice(&self.bytes);
     }
 
     /// A write that creates a namespace.
@@ -147,11 +197,14 @@ impl Write {
     }
 
     /// Validates a write that another node encoded, including all size limits. `ttl_list` must be ordered by position.
-    pub fn from_bytes(bytes: Bytes, ttl_list: Vec<Ttl>) -> Result<Self, DecodeError> {
+    pub fn from_bytes(mut bytes: Bytes, ttl_list: Vec<Ttl>) -> Result<Self, DecodeError> {
         let error = |detail| DecodeError {
             what: "write",
             detail,
         };
+        let (label, rest) = split_label(&bytes);
+        let label_bytes = bytes.len() - rest.len();
+        bytes.advance(label_bytes);
         if bytes.len() > MAX_WRITE_BYTES {
             return Err(error("the write is too large"));
         }
@@ -201,10 +254,11 @@ impl Write {
         Ok(Self {
             bytes,
             ttls: ttl_list,
+            label,
         })
     }
 
-    /// The encoded write.
+    /// The encoded write, without its ID.
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -222,7 +276,10 @@ impl Write {
         }
         let mut bytes = self.bytes.to_vec();
         set_expiry_times(&mut bytes, &self.ttls, time_ms);
-        Self::plain(bytes)
+        Self {
+            label: self.label,
+            ..Self::plain(bytes)
+        }
     }
 
     /// A reader of the write's operations, if it is a batch.
@@ -273,6 +330,7 @@ impl Write {
         Self {
             bytes: self.bytes.slice(skipped..),
             ttls: self.ttls.iter().map(shift).collect(),
+            label: self.label,
         }
     }
 
@@ -312,6 +370,17 @@ impl Write {
     }
 }
 
+/// The label at the beginning of a write, if there is one, and the rest.
+fn split_label(bytes: &[u8]) -> (Option<Label>, &[u8]) {
+    let mut r = Reader::new(bytes);
+    let label = match r.u8() {
+        Some(KIND_TRY) => RequestId::decode(&mut r).map(Label::Try),
+        Some(KIND_SETTLE) => RequestId::decode(&mut r).map(Label::Settle),
+        _ => None,
+    };
+    (label, if label.is_some() { r.rest() } else { bytes })
+}
+
 /// The encoded read set at the beginning of a write, if there is one, and the rest.
 fn split_read_set(bytes: &[u8]) -> (Option<&[u8]>, &[u8]) {
     let mut r = Reader::new(bytes);
@@ -325,6 +394,7 @@ fn split_read_set(bytes: &[u8]) -> (Option<&[u8]>, &[u8]) {
 
 /// A write of a log entry.
 pub(crate) struct Logged<'a> {
+    pub(crate) label: Option<Label>,
     pub(crate) parsed: Parsed<'a>,
     /// Empty, or one for each condition.
     pub(crate) observations: Vec<Observation>,
@@ -332,12 +402,14 @@ pub(crate) struct Logged<'a> {
 
 impl<'a> Logged<'a> {
     fn read(bytes: &'a [u8]) -> Result<Self, DecodeError> {
-        let (observations, rest) = split_observations(bytes)?;
+        let (label, rest) = split_label(bytes);
+        let (observations, rest) = split_observations(rest)?;
         let parsed = Parsed::read(rest)?;
         if !observations.is_empty() && observations.len() != parsed.conditions().len() {
             return Err(MALFORMED_OBSERVATIONS);
         }
         Ok(Self {
+            label,
             parsed,
             observations,
         })
@@ -537,9 +609,7 @@ impl CommandBuilder {
                 .for_each(|observation| observation.put(&mut prefix));
         }
         self.bytes.resize(self.bytes.len().max(MAX_HEADER_BYTES), 0);
-        put_varint_u64(&mut self.bytes, (prefix.len() + write.bytes.len()) as u64);
-        self.bytes.extend_from_slice(&prefix);
-        self.bytes.extend_from_slice(&write.bytes);
+        write.put(&mut self.bytes, &prefix);
         let begin = self.bytes.len() - write.bytes.len();
         set_expiry_times(&mut self.bytes[begin..], &write.ttls, self.ttl_start_ms);
         self.count += 1;
@@ -673,6 +743,7 @@ impl<'a> Command<'a> {
     pub(crate) fn unobserved_conditions(&self) -> Vec<Requirement> {
         let mut unobserved = Vec::new();
         for write in &self.writes {
+            let (_, write) = split_label(write);
             if let [KIND_BATCH, 0, ..] = write {
                 continue;
             }
@@ -880,6 +951,26 @@ pub(crate) mod tests {
             &[1], &[0xe8, 3, 0, 0, 0, 0, 0, 0], &[1],
             &[23], &[14, 1, 1],
             &plain,
+        ];
+        assert_eq!(command.finish(), want.concat());
+    }
+
+    #[test]
+    fn golden_bytes_of_a_try_and_its_settlement() {
+        let id = RequestId {
+            process_id: 7,
+            slot: 2,
+            number: 3,
+        };
+        let mut command = CommandBuilder::new(1000);
+        command.add(&Write::create_namespace("n").with_id(Some(id)));
+        command.add(&Write::settle(id));
+        let id = [7, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0];
+        #[rustfmt::skip]
+        let want: &[&[u8]] = &[
+            &[1], &[0xe8, 3, 0, 0, 0, 0, 0, 0], &[2],
+            &[23, 16], &id, &[2], b"n",
+            &[31, 17], &id, &[1, 0], &[0; 8],
         ];
         assert_eq!(command.finish(), want.concat());
     }

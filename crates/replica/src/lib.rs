@@ -53,10 +53,10 @@
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `planted`, `sim_control`,
 //! `task_report`, `batching`, `time`, `clock_offset`, `codec`, `wire`, `types`, `log_retention`, `outcome`,
-//! `observation`, `condition_keys`, `index_marks`, `shard`, `command`, `history`, `digest`, `comparison`, `message`,
-//! `error`, `log_store`, `data_dir`, `check`, `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`,
-//! `raft::config`, `raft::errors`, `raft::patience`, `raft::log`, `raft::machine`, `raft::learners`, `raft::net`,
-//! `replicator`, `node`.
+//! `request_id`, `receipts`, `observation`, `condition_keys`, `index_marks`, `shard`, `command`, `history`, `digest`,
+//! `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `machine`, `adopt`, `transport`, `transfer`,
+//! `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::patience`, `raft::log`, `raft::machine`,
+//! `raft::learners`, `raft::net`, `replicator`, `node`.
 
 #![deny(missing_docs)]
 
@@ -82,7 +82,9 @@ mod observation;
 pub mod outcome;
 pub mod planted;
 mod raft;
+pub mod receipts;
 pub mod replicator;
+pub mod request_id;
 pub mod shard;
 pub mod sim_control;
 pub mod task_report;

@@ -10,6 +10,7 @@
 //!
 //! ```text
 //! metadata   version u8 (1) | entry of the membership: optional log id | membership
+//!            version u8 (2) | receipts (bytes; see `receipts`) | metadata of version 1
 //! ```
 //!
 //! The **format version** (see [`firn_engine::formats`]) is also raised by an entry. It is written to HOME before the
@@ -44,7 +45,7 @@ use firn_engine::{
     Applier, Db, ExternalLog, Options, PinnedView, ScanOptions, formats, verify_dir,
 };
 use firn_io::Env;
-use firn_io::codec::put_u8;
+use firn_io::codec::{Reader, put_bytes, put_u8};
 use firn_io::exec::{Executor, Priority};
 use firn_io::fs::{Fs, copy};
 use parking_lot::Mutex;
@@ -61,11 +62,14 @@ use crate::log_store::{LogStore, LogStoreOptions};
 use crate::message::{SnapshotFile, SnapshotMeta};
 use crate::outcome::Outcome;
 use crate::planted::{self, Bug};
+use crate::receipts::{Label, Receipts};
 use crate::shard::apply::ShardApplier;
 use crate::shard::{Fence, ShardState, ShardView};
 use crate::types::{Entry, LogId, Membership, NodeId, Payload};
+use crate::wire::Wire as _;
 
 const METADATA_VERSION: u8 = 1;
+const METADATA_WITH_RECEIPTS: u8 = 2;
 
 /// The free-space reserve is at most 1/`MAX_RESERVE_DIVISOR` of the disk size.
 const MAX_RESERVE_DIVISOR: u64 = 4;
@@ -85,6 +89,8 @@ pub type ApplyListener = Arc<dyn Fn(&Entry, &[Outcome]) + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct LogLink {
     store: OnceLock<LogStore>,
+    /// The receipts as of the last applied entry. They change only under the engine's commit lock.
+    receipts: Mutex<Receipts>,
 }
 
 impl fmt::Debug for LogLink {
@@ -114,6 +120,28 @@ impl ExternalLog for LogLink {
     fn flushed(&self, _applied: Applied) {
         // The log is purged only through `StateMachine::advance_purge_point_async`.
     }
+
+    fn state_to_flush(&self, owner: &Arc<[u8]>) -> Arc<[u8]> {
+        let receipts = self.receipts.lock();
+        if receipts.is_unused() {
+            return Arc::clone(owner);
+        }
+        let mut out = vec![METADATA_WITH_RECEIPTS];
+        put_bytes(&mut out, &receipts.to_bytes());
+        out.extend_from_slice(split_receipts(owner).1);
+        out.into()
+    }
+}
+
+/// The encoded receipts in the manifest's metadata, if it has any, and the rest.
+fn split_receipts(metadata: &[u8]) -> (Option<&[u8]>, &[u8]) {
+    let mut r = Reader::new(metadata);
+    if r.u8() == Some(METADATA_WITH_RECEIPTS)
+        && let Some(receipts) = r.bytes()
+    {
+        return (Some(receipts), r.rest());
+    }
+    (None, metadata)
 }
 
 fn position(id: LogId) -> Applied {
@@ -148,6 +176,7 @@ impl RaftMetadata {
 
     /// Empty input means that no entry was ever applied.
     fn decode(dir: &Path, bytes: &[u8]) -> Result<Self> {
+        let (_, bytes) = split_receipts(bytes);
         if bytes.is_empty() {
             return Ok(Self::default());
         }
@@ -346,6 +375,11 @@ fn open_state(env: &Env, dir: &Path, options: &Options, link: &Arc<LogLink>) -> 
     let log = Arc::clone(link) as Arc<dyn ExternalLog>;
     let (db, applier) = Db::open_external(env.clone(), dir, options.clone(), log)?;
     let (applied, metadata) = applier.applied();
+    let damaged = || firn_io::Error::corruption(dir, 0, "manifest: cannot decode the receipts");
+    *link.receipts.lock() = match split_receipts(&metadata).0 {
+        Some(encoded) => Receipts::from_bytes(encoded).ok_or_else(damaged)?,
+        None => Receipts::default(),
+    };
     Ok(State {
         metadata: RaftMetadata::decode(dir, &metadata)?,
         applied: applied.map(log_id),
@@ -543,14 +577,11 @@ impl StateMachine {
             (Arc::clone(&opened.applier), metadata, apply_twice)
         };
         if apply_twice {
-            apply((&applier, &shared.fence), &before, entry, |_| Ok(()))?;
+            apply(&applier, shared, &before, entry, |_| Ok(()))?;
         }
-        let applied = apply(
-            (&applier, &shared.fence),
-            &before,
-            entry,
-            |format_version| self.raise_format_version(format_version),
-        );
+        let applied = apply(&applier, shared, &before, entry, |format_version| {
+            self.raise_format_version(format_version)
+        });
         let opened = &mut *shared.opened.lock();
         let (outcomes, metadata) = match applied {
             Ok(applied) => applied,
@@ -1067,7 +1098,8 @@ impl StateMachine {
 /// of the writes, and the new metadata if it changed. Calls `raise_format_version` if the entry upgrades the format
 /// version.
 fn apply(
-    (applier, fence): (&Applier, &Fence),
+    applier: &Applier,
+    shared: &Shared,
     before: &RaftMetadata,
     entry: &Entry,
     raise_format_version: impl FnOnce(u16) -> Result<()>,
@@ -1079,7 +1111,13 @@ fn apply(
         Payload::Command(bytes) => {
             let command = Command::decode(bytes)?;
             let Some(format_version) = command.upgrade_target() else {
-                let outcomes = apply_writes((applier, fence), position, &command)?;
+                let outcomes = apply_writes(
+                    applier,
+                    &shared.fence,
+                    &shared.link.receipts,
+                    position,
+                    &command,
+                )?;
                 if command.is_flush_marker() {
                     applier.flush_soon()?;
                 }
@@ -1115,12 +1153,16 @@ fn unobserved_conditions(entry: &Entry) -> Vec<Requirement> {
 
 /// Applies the writes of a command, and publishes the shard's new state together with them.
 pub(crate) fn apply_writes(
-    (applier, fence): (&Applier, &Fence),
+    applier: &Applier,
+    fence: &Fence,
+    receipts: &Mutex<Receipts>,
     position: Applied,
     command: &Command<'_>,
 ) -> Result<Vec<Outcome>> {
     let (writes, before) = (command.parse()?, fence.last_state());
     let (outcomes, _publishing) = applier.apply_with(position, command.time_ms, None, |entry| {
+        let mut receipts = receipts.lock();
+        receipts.sweep(entry.time_ms());
         let state = before.clone();
         let mut shard = ShardApplier {
             entry,
@@ -1130,9 +1172,14 @@ pub(crate) fn apply_writes(
         let mut outcomes = Vec::with_capacity(writes.len());
         for write in &writes {
             shard.observations = &write.observations;
-            outcomes.push(match write.parsed.change() {
-                Ok(change) => shard.change(&change)?,
-                Err(step) => shard.step(step)?,
+            let mut apply = || match write.parsed.change() {
+                Ok(change) => shard.change(&change),
+                Err(step) => shard.step(step),
+            };
+            outcomes.push(match write.label {
+                None => apply()?,
+                Some(Label::Try(id)) => receipts.apply(id, apply)?,
+                Some(Label::Settle(id)) => receipts.settle(id),
             });
         }
         let is_changed = shard.state.as_ref().map(Arc::as_ptr) != before.as_ref().map(Arc::as_ptr);

@@ -389,7 +389,7 @@ fn get_time(r: &mut Reader<'_>) -> Option<Option<u64>> {
 fn put_writes_with_ttls(out: &mut Vec<u8>, writes: &[Write]) {
     put_varint_u64(out, writes.len() as u64);
     for write in writes {
-        put_bytes(out, write.as_bytes());
+        write.put(out, &[]);
         put_varint_u64(out, write.ttls().len() as u64);
         for ttl in write.ttls() {
             put_varint_u64(out, ttl.position as u64);
@@ -612,7 +612,7 @@ impl Request {
                 let mut out = begin(6);
                 put_varint_u64(&mut out, writes.len() as u64);
                 for write in writes {
-                    put_bytes(&mut out, write.as_bytes());
+                    write.put(&mut out, &[]);
                 }
                 out
             }

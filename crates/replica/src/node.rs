@@ -10,6 +10,7 @@
 //!   expected shortly, the leader waits for them and keeps only one entry in flight (see `batching`). A follower
 //!   forwards its queue to the leader as one request. A write is forwarded only once, so it cannot loop between two
 //!   nodes that each believe the other is the leader.
+//! * *Failover.* If the response to a write is lost, the node finds out what became of it (see `settle`).
 //! * *Validation.* The leader reads the keys of conditions and checks read sets before it proposes a write, in the
 //!   background if that needs the disk (see `validation`).
 //! * *Reads.* Reads are queued too. One quorum round serves all reads that arrived before it started. Each read then
@@ -108,6 +109,7 @@ mod peer_repair;
 mod proposals;
 mod reads;
 mod requests;
+mod settle;
 mod stall_detector;
 mod start;
 mod time;
@@ -515,7 +517,7 @@ impl Node {
     /// Like [`Replicator::propose`], for a write that another node has asked this one to make as the leader. It is
     /// never forwarded: that node may have given up on it by then, and told its client so.
     pub async fn propose_as_leader(&self, write: Write) -> Result<Written> {
-        let proposed = self.inner.submit(vec![write], Source::Forwarded);
+        let proposed = self.inner.try_write(write, Source::Forwarded);
         let proposed = timeout(self.inner.options.request_timeout, proposed).await;
         written(proposed.unwrap_or_else(|_| Err(Error::Unknown("timed out".into())))?)
     }
@@ -722,7 +724,7 @@ impl Replicator for Node {
                     Source::Delayed => self.inner.writes.delayed.reserve(&write).await,
                     _ => None,
                 };
-                let attempt = || self.inner.submit(vec![write.clone()], source);
+                let attempt = || self.inner.try_write(write.clone(), source);
                 let timeout_error = Error::Unknown("timed out".into());
                 match self.retry(attempt, timeout_error).await {
                     // The leader's write gate delayed the write. The leader is alive, so retry with a new timeout.

@@ -42,6 +42,10 @@ pub enum Outcome {
     Aborted,
     /// The transaction has no record, and its deadline has passed. It can no longer commit.
     Expired,
+    /// The try was [settled](crate::receipts) before it was applied. It has written nothing, and never will.
+    Withdrawn,
+    /// The try that was to be settled has no receipt, although it may have been applied.
+    Forgotten,
 }
 
 impl From<firn_engine::Outcome> for Outcome {
@@ -59,7 +63,7 @@ impl From<firn_engine::Outcome> for Outcome {
     }
 }
 
-/// **Sent between nodes: never change or reuse a tag.** Tags from 8 on need format version 5.
+/// **Sent between nodes: never change or reuse a tag.** Tags from 8 on need format version 5, and from 13 on version 9.
 impl Wire for Outcome {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
@@ -87,6 +91,8 @@ impl Wire for Outcome {
             Self::Committed => out.push(10),
             Self::Aborted => out.push(11),
             Self::Expired => out.push(12),
+            Self::Withdrawn => out.push(13),
+            Self::Forgotten => out.push(14),
         }
     }
 
@@ -110,6 +116,8 @@ impl Wire for Outcome {
             10 => Self::Committed,
             11 => Self::Aborted,
             12 => Self::Expired,
+            13 => Self::Withdrawn,
+            14 => Self::Forgotten,
             _ => return None,
         })
     }

@@ -40,7 +40,7 @@ pub struct ReadPoint {
 /// A committed and applied write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// The log entry that holds the write. Several writes may share an entry.
+    /// The log entry that holds the write, or a later one if its response was lost. Several writes may share an entry.
     pub id: LogId,
     /// The result of applying the write.
     pub outcome: Outcome,

@@ -19,11 +19,12 @@
 //! | 6 | SSTables of version 2, and Zstandard in the default build; observations in the replicated log |
 //! | 7 | paged Redis collections; deltas in rank indexes |
 //! | 8 | JSON documents |
+//! | 9 | IDs of writes in the replicated log, and their receipts in a node's manifest |
 
 /// The format version of a database that does not record one.
 pub const OLDEST: u16 = 1;
 /// The newest format version that this build supports.
-pub const NEWEST: u16 = 8;
+pub const NEWEST: u16 = 9;
 /// The format version that introduced typed values.
 pub const TYPED: u16 = 3;
 /// The format version that introduced rank indexes and counters in collections, which older builds would not update,
@@ -39,6 +40,8 @@ pub const OBSERVED: u16 = 6;
 pub const INCREMENTAL: u16 = 7;
 /// The format version that introduced JSON documents.
 pub const DOCUMENTS: u16 = 8;
+/// The format version that introduced receipts, from which a node learns the outcome of a write after a failover.
+pub const RECEIPTS: u16 = 9;
 
 /// Returns an error message if this build does not support format version `level`.
 pub fn unknown(level: u16) -> Option<String> {

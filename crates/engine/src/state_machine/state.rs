@@ -32,6 +32,12 @@ pub trait ExternalLog: Send + Sync + std::fmt::Debug {
     /// Reports that the files durably hold the state after `applied`, so recovery no longer needs entries up to it.
     /// Called from a background thread; must not block.
     fn flushed(&self, applied: Applied);
+    /// The owner's state to store with a flush, given the one that was loaded or last passed with an entry. The owner
+    /// can add what changes too often to be encoded for each entry. Called between two entries; must neither block nor
+    /// use the database.
+    fn state_to_flush(&self, owner: &Arc<[u8]>) -> Arc<[u8]> {
+        Arc::clone(owner)
+    }
 }
 
 /// A clock whose Unix time comes from log entries. Monotonic time and sleeping use the real clock.
@@ -330,7 +336,10 @@ impl External {
         };
         let cut = Cut {
             applied,
-            state: inner.state.clone(),
+            state: AppliedState {
+                time_ms: inner.state.time_ms,
+                owner: self.log.state_to_flush(&inner.state.owner),
+            },
             last_seqno,
             memtables: trees.filter_map(rotate).collect(),
             created: std::mem::take(&mut inner.created),

@@ -25,6 +25,7 @@ use crate::outcome::Outcome;
 use crate::planted::{self, Bug};
 use crate::raft::config::{CommittedLeaderId, Data, Reply, log_id};
 use crate::raft::errors::refused;
+use crate::request_id::Slots;
 use crate::shard::rows::USERS_NAMESPACE;
 use crate::transport::{BoxFuture, Class, Peer, TransportError};
 use crate::types::LogId;
@@ -104,6 +105,7 @@ impl DelayedWindow {
 #[derive(Default)]
 pub(super) struct Writes {
     queue: Queue<PendingWrite>,
+    pub(super) slots: Slots,
     pub(super) delayed: DelayedWindow,
     pub(super) admission: Admission,
     pub(super) holds: Holds,
@@ -548,6 +550,8 @@ impl Inner {
             })
             .collect();
         let count = writes.len();
+        let can_settle = writes.iter().all(Write::has_id);
+        let (term, _) = self.term_and_leader();
         let has_ttls = writes.iter().any(|write| !write.ttls().is_empty());
         self.counters
             .forwarded
@@ -563,7 +567,12 @@ impl Inner {
         };
         let inner = Arc::clone(self);
         self.spawn(async move {
-            let answer = match call.await {
+            let response = tokio::select! {
+                biased;
+                response = call => response,
+                () = inner.leader_replaced(term), if can_settle => Err(TransportError::Timeout),
+            };
+            let answer = match response {
                 Ok(bytes) => match Response::decode(&bytes) {
                     Ok(Response::Propose(id, outcomes)) if outcomes.len() == count => {
                         Ok((id, outcomes))

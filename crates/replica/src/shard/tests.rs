@@ -61,7 +61,9 @@ impl Shard {
         let (bytes, index) = (builder.finish(), self.index + 1);
         self.index = index;
         let (position, command) = (Applied { term: 1, index }, Command::decode(&bytes).unwrap());
-        let outcomes = apply_writes((&self.applier, &self.fence), position, &command).unwrap();
+        let receipts = parking_lot::Mutex::default();
+        let outcomes =
+            apply_writes(&self.applier, &self.fence, &receipts, position, &command).unwrap();
         let loaded = ShardState::load(&self.db).unwrap();
         assert_eq!(loaded.as_ref(), self.fence.last_state().as_deref());
         outcomes

@@ -384,7 +384,7 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
     config.join = join;
     // A join request that merely claims the node's address does not replace the node.
     let body = format!("{{\"peer\":\"{}\"}}", cluster.peer_address(lost));
-    let level = [("firn-level", "8")];
+    let level = [("firn-level", "9")];
     let refused = cluster
         .send(
             leader,

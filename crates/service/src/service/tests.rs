@@ -9,7 +9,7 @@ fn core() -> Core {
 #[test]
 fn every_kind_of_call_is_served() {
     let kinds = [
-        1..=4,
+        1..=7,
         10..=17,
         20..=25,
         30..=45,

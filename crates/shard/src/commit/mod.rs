@@ -2,6 +2,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | `once` | has a shard apply a write once, even if a reply is lost |
 //! | `step` | proposes steps in any shard |
 //! | `resolve` | waits for intents, and resolves abandoned ones |
 //! | `two_phase` | two-phase commit, with its invariants |
@@ -10,6 +11,7 @@
 //! | `owner` | the calls that the owner of keys serves for a transaction's coordinator |
 //! | `ranges` | validates the ranges that a transaction has scanned |
 
+pub(crate) mod once;
 pub mod owner;
 pub mod ranges;
 pub(crate) mod resolve;
@@ -23,6 +25,7 @@ use std::sync::Arc;
 
 use firn_replica::shard::TxnId;
 use firn_store::Store;
+use firn_store::dedup::Slots;
 use parking_lot::Mutex;
 
 use crate::commit::tickets::Tickets;
@@ -40,6 +43,7 @@ pub struct Committer {
     rpc: Arc<Rpc>,
     router: Arc<Router>,
     tickets: Tickets,
+    slots: Slots,
     /// Committed transactions of this coordinator that have no intents left, and whose records are still there.
     finished: Mutex<Vec<TxnId>>,
     /// The transactions that a task of this node is resolving.
@@ -55,6 +59,7 @@ impl Committer {
             rpc: Arc::clone(rpc),
             router: Arc::clone(router),
             tickets: Tickets::default(),
+            slots: Slots::default(),
             finished: Mutex::default(),
             resolving: Mutex::default(),
         })

@@ -6,11 +6,13 @@ use std::time::Duration;
 use firn_replica::shard::{Blocker, Causes, ShardId, Step};
 use firn_replica::{Outcome, Write};
 use firn_store::backend::batch::Batch;
-use firn_store::error::{Error, Result};
+use firn_store::dedup::RequestId;
+use firn_store::error::Result;
 use firn_store::txn::reservation::FIRST_TICKET;
 use tokio::time::timeout;
 
 use crate::commit::Committer;
+use crate::commit::once::Proposal;
 use crate::routing::part::Part;
 use crate::rpc::message::{Serve, call, kind};
 
@@ -39,11 +41,27 @@ impl Serve for StepCall {
     type Server = Committer;
 
     async fn serve(self, committer: &Arc<Committer>) -> Result<Self::Reply> {
+        self.propose(committer, None).await
+    }
+}
+
+impl Proposal for StepCall {
+    const KIND_WITH_ID: u8 = kind::STEP_WITH_ID;
+
+    fn result_of(outcome: Outcome) -> Result<Self::Reply> {
+        Ok(outcome)
+    }
+
+    async fn propose(
+        self,
+        committer: &Arc<Committer>,
+        id: Option<RequestId>,
+    ) -> Result<Self::Reply> {
         let mut batch = committer.router.batch_of(&self.part).await?;
+        let write_of =
+            |batch: &mut Batch| Write::step(&self.step, &self.causes, &mut batch.0).with_id(id);
         if !matches!(self.step, Step::Prepare { .. } | Step::Commit { .. }) {
-            return committer
-                .propose_step(&self.step, &self.causes, &mut batch)
-                .await;
+            return committer.propose_write(write_of(&mut batch)).await;
         }
         let deadline = committer.members.receiver_deadline();
         loop {
@@ -64,7 +82,7 @@ impl Serve for StepCall {
             if !self.pass_reservations(committer, &mut batch).await {
                 return Ok(Outcome::Locked);
             }
-            let proposed = committer.propose_step(&self.step, &self.causes, &mut batch);
+            let proposed = committer.propose_write(write_of(&mut batch));
             match proposed.await? {
                 Outcome::Locked if self.waits_for_locks => {}
                 outcome => return Ok(outcome),
@@ -141,6 +159,17 @@ impl Committer {
             waits_for_locks: false,
             ticket,
         };
+        // A second `Finish` would do no harm, but only the first tells the versions that were written.
+        if matches!(
+            call.step,
+            Step::Commit { .. }
+                | Step::Finish {
+                    is_committed: true,
+                    ..
+                }
+        ) {
+            return Box::pin(self.propose_in(shard, call)).await;
+        }
         self.rpc.call_shard(shard, &call).await
     }
 
@@ -154,15 +183,8 @@ impl Committer {
         causes: &Causes,
         batch: &mut Batch,
     ) -> Result<Outcome> {
-        let node = Arc::clone(self.members.shard_node()?);
-        let written = node
-            .propose(Write::step(step, causes, &mut batch.0))
-            .await?;
-        // Otherwise this node would report a version from before the step, and later steps would lack a cause.
-        match node.wait_applied(written.id.index).await {
-            Ok(()) => Ok(written.outcome),
-            Err(error) => Err(Error::from(error).after_commit()),
-        }
+        self.propose_write(Write::step(step, causes, &mut batch.0))
+            .await
     }
 
     /// Why the fence would refuse a batch, judging by this node's state.

@@ -7,18 +7,22 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Commit, Durability, SeqNo};
+use firn_replica::Outcome;
 use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::{Blocker, ShardId};
 use firn_store::backend::batch::Batch;
+use firn_store::backend::commit_of;
 use firn_store::backend::ticket::{Ticket, WriteOutcome};
 use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
+use firn_store::dedup::RequestId;
 use firn_store::error::{Error, Result, unacknowledged};
 use firn_store::store::write::Versions;
 use tokio::time::sleep;
 
 use crate::commit::Committer;
+use crate::commit::once::Proposal;
 use crate::commit::ranges::ScannedRanges;
 use crate::commit::two_phase::{CommitTry, Commits, FIRST_ORDERED_TRY};
 use crate::routing::owners::Retry;
@@ -42,6 +46,22 @@ impl Serve for WriteCall {
     type Server = Committer;
 
     async fn serve(self, committer: &Arc<Committer>) -> Result<Self::Reply> {
+        self.propose(committer, None).await
+    }
+}
+
+impl Proposal for WriteCall {
+    const KIND_WITH_ID: u8 = kind::WRITE_WITH_ID;
+
+    fn result_of(outcome: Outcome) -> Result<Self::Reply> {
+        commit_of(outcome)
+    }
+
+    async fn propose(
+        self,
+        committer: &Arc<Committer>,
+        id: Option<RequestId>,
+    ) -> Result<Self::Reply> {
         let backend = &committer.store.backend;
         if backend.is_thawing() {
             let detail = "this node was frozen, so the sender may have given up on the write";
@@ -52,7 +72,7 @@ impl Serve for WriteCall {
         let mut batch = Some(committer.router.batch_of(&self.part).await?);
         let deadline = committer.members.receiver_deadline();
         committer
-            .write_owned(&mut batch, deadline, is_leader_only)
+            .write_owned(&mut batch, deadline, is_leader_only, id)
             .await
     }
 }
@@ -132,7 +152,7 @@ impl Committer {
     ) -> Result<Versions> {
         let batch = slot.as_mut().ok_or_else(|| self.store.pool().lost_job())?;
         if !matches!(self.blocker_of(batch)?, Some(Blocker::WrongShard)) {
-            let written = self.write_owned(slot, retry.deadline, false).await;
+            let written = self.write_owned(slot, retry.deadline, false, None).await;
             return written.map(Versions::Consecutive);
         }
         let operations = batch.len();
@@ -141,7 +161,7 @@ impl Committer {
             && let Some((shard, mut share)) = shares.pop_first()
         {
             let part = std::mem::take(&mut share.part);
-            let written = self.rpc.call_shard(shard, &WriteCall { part }).await;
+            let written = self.propose_in(shard, WriteCall { part }).await;
             let commit = written.map_err(|error| share.explain(error))?;
             return Ok(if share.operations.len() == operations {
                 Versions::Consecutive(commit)
@@ -175,6 +195,7 @@ impl Committer {
         slot: &mut Option<Batch>,
         deadline: Duration,
         is_leader_only: bool,
+        id: Option<RequestId>,
     ) -> Result<Commit> {
         loop {
             let batch = slot.as_mut().ok_or_else(|| self.store.pool().lost_job())?;
@@ -189,6 +210,7 @@ impl Committer {
             }
             let mode = WriteMode {
                 is_leader_only,
+                id,
                 ..WriteMode::plain(Durability::Sync, is_large)
             };
             match self.store.write_here(slot, mode).await {

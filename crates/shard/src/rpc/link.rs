@@ -39,6 +39,8 @@ pub struct Link {
     pub(crate) is_refreshing: bool,
     /// The version of its catalog, as of the last such request.
     pub(crate) catalog_version: u64,
+    /// Until this monotonic time, its format version is assumed to be too old for receipts.
+    pub(crate) lacks_receipts_until: Duration,
     /// The last reading of its clocks.
     pub(crate) clocks: Option<ClockReading>,
 }

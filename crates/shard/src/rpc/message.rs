@@ -25,6 +25,9 @@ pub mod kind {
     pub(crate) const GET: u8 = 2;
     pub(crate) const WRITE: u8 = 3;
     pub(crate) const STEP: u8 = 4;
+    pub(crate) const WRITE_WITH_ID: u8 = 5;
+    pub(crate) const STEP_WITH_ID: u8 = 6;
+    pub(crate) const SETTLE: u8 = 7;
 
     // Scans and multi-gets: 10 to 19.
     pub(crate) const MARK: u8 = 10;

@@ -34,7 +34,8 @@ impl Rpc {
         shard: ShardId,
         call: &C,
     ) -> Result<(ShardPeer, C::Reply)> {
-        if C::KIND != kind::STEP && !kind::CATALOG_KINDS.contains(&C::KIND) {
+        let is_step = matches!(C::KIND, kind::STEP | kind::STEP_WITH_ID | kind::SETTLE);
+        if !is_step && !kind::CATALOG_KINDS.contains(&C::KIND) {
             self.members.require_membership()?;
         }
         if self.outage_of(shard).is_none() {

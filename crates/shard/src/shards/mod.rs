@@ -27,6 +27,7 @@ use crate::catalog::members::{MemberCall, RetireCall};
 use crate::catalog::publish::VersionCall;
 use crate::catalog::scripts::ReceiptsCall;
 use crate::commit::Committer;
+use crate::commit::once::{SettleCall, WithId};
 use crate::commit::owner::{ChunkCall, EntriesCall, LeaveCall, SubkeysCall, ValidateCall};
 use crate::commit::ranges::{BeginScanCall, CheckRangesCall};
 use crate::commit::step::StepCall;
@@ -147,6 +148,9 @@ impl Shards {
         rpc.register::<CheckRangesCall>(&self.committer);
         rpc.register::<StepCall>(&self.committer);
         rpc.register::<WriteCall>(&self.committer);
+        rpc.register::<WithId<WriteCall>>(&self.committer);
+        rpc.register::<WithId<StepCall>>(&self.committer);
+        rpc.register::<SettleCall>(&self.committer);
         rpc.register::<GetCall>(&self.scanner);
         rpc.register::<KeysCall>(&self.scanner);
         rpc.register::<SearchCall>(&self.scanner);

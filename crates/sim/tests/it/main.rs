@@ -4,6 +4,7 @@
 mod agreement;
 mod disks;
 mod expiry;
+mod failover;
 mod format_versions;
 mod log;
 mod moved;

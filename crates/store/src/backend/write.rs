@@ -18,6 +18,7 @@ use super::batch::Batch;
 use super::cold::{Depth, ReadPlan};
 use super::ticket::{Ticket, WriteOutcome};
 use super::{Backend, Node, commit_of, find_namespace, read_error};
+use crate::dedup::RequestId;
 use crate::error::{Error, Result};
 use crate::limits;
 
@@ -39,6 +40,8 @@ pub struct WriteMode {
     pub holds_at: Option<SeqNo>,
     /// If this node is not the leader, the write fails as [`Code::NoLeader`] and is not forwarded.
     pub is_leader_only: bool,
+    /// The ID of a write from another shard, whose sender settles an unknown outcome.
+    pub id: Option<RequestId>,
 }
 
 impl WriteMode {
@@ -50,6 +53,7 @@ impl WriteMode {
             may_block,
             holds_at: None,
             is_leader_only: false,
+            id: None,
         }
     }
 }
@@ -199,7 +203,7 @@ impl Backend {
     pub(crate) async fn finish_write(pending: PendingCommit, mode: WriteMode) -> Result<Receipt> {
         let (node, write) = match pending {
             PendingCommit::Done(receipt) => return Ok(receipt),
-            PendingCommit::Proposal(node, write) => (node, write),
+            PendingCommit::Proposal(node, write) => (node, write.with_id(mode.id)),
         };
         let written = if mode.is_leader_only {
             node.propose_as_leader(write).await?

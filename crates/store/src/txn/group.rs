@@ -176,6 +176,7 @@ impl Group {
             may_block: txn.may_block || txn.batch.encoded_len() > INLINE_WRITE_BYTES,
             holds_at: txn.holds_at(),
             is_leader_only: done.iter().any(|member| member.options.is_forwarded),
+            id: None,
         }
     }
 

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 type Call = BoxFuture<'static, Result<Bytes, TransportError>>;
 
 /// The kinds of calls that read or write keys for a client: gets, writes, scans, multi-gets and commands.
-const DATA_CALLS: [u8; 6] = [2, 3, 14, 15, 16, 20];
+const DATA_CALLS: [u8; 7] = [2, 3, 5, 14, 15, 16, 20];
 
 /// What happens to a call between shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -31,6 +31,7 @@ use serde_json::{Value, json};
 
 /// The first bytes of calls between shards: the version, the kind, and the tag of a step.
 const STEP: &[u8] = &[1, 4];
+const STEP_WITH_ID: &[u8] = &[1, 6];
 const PREPARE: &[u8] = &[1, 4, 10];
 const READ: &[u8] = &[1, 14];
 
@@ -372,7 +373,7 @@ async fn an_intent_is_judged_by_its_home() {
         // No other step crosses the network, so the intents stay.
         store.filter_calls(move |_, _, call| match call {
             _ if call.starts_with(PREPARE) => prepare,
-            _ if call.starts_with(STEP) => Fate::Refuse,
+            _ if call.starts_with(STEP) || call.starts_with(STEP_WITH_ID) => Fate::Refuse,
             _ => Fate::Deliver,
         });
         let (home, ops) = (store.service((2, 0)), ops.clone());

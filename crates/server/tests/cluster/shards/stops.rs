@@ -148,7 +148,7 @@ async fn a_node_of_the_catalog_shard_that_stops_fails_no_request_through_another
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: cargo xtask test"]
 async fn requests_for_a_shard_that_stays_down_fail_unsent_and_work_again_when_it_returns() {
-    const WRITE: u8 = 3;
+    const WRITE: u8 = 5;
     const COMMAND: u8 = 20;
     let timeout = Duration::from_secs(3);
     let store = Store::configured(&[1, 1], |_, config| config.request_timeout = timeout).await;

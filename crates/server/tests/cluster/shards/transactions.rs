@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::shards::redis::{assert_error, multi, texts};
 
 /// The kind of the call between shards that proposes a step.
-const STEP_CALL: u8 = 4;
+const STEP_CALLS: [u8; 2] = [4, 6];
 /// The kinds of the calls that read a range.
 const SCAN_CALLS: [u8; 2] = [14, 15];
 /// The kind of the call that fetches keys.
@@ -233,7 +233,7 @@ async fn scans_read_the_collections_of_a_committed_intent() {
     // Deliver `Prepare`, and no `Finish`. Shard 1 cannot ask for the decision either.
     let steps = Arc::new(AtomicUsize::new(0));
     store.filter_calls(move |_, _, call| {
-        if call[1] == STEP_CALL && steps.fetch_add(1, Ordering::Relaxed) > 0 {
+        if STEP_CALLS.contains(&call[1]) && steps.fetch_add(1, Ordering::Relaxed) > 0 {
             Fate::Refuse
         } else {
             Fate::Deliver

@@ -35,6 +35,8 @@ pub(super) enum Fate {
     Garbled,
     /// No leader gets the request.
     Undelivered,
+    /// The connection is reset before the request is applied. The leader stays.
+    Reset,
     /// The leader fails before it applies the request, and another takes over.
     LostBeforeCommit,
     /// The leader commits the request with this answer, and fails before it replies. Another takes over.
@@ -46,8 +48,6 @@ struct State {
     fates: VecDeque<Fate>,
     sent: Vec<(CommandRequest, Delivery)>,
     leader: NodeId,
-    /// The next read barrier finds a new leader.
-    has_leader_failed: bool,
     /// The number of writes that the follower has proposed itself. They have no effect.
     proposals: usize,
 }
@@ -74,10 +74,13 @@ impl Follower {
                 fates: fates.into(),
                 sent: Vec::new(),
                 leader: FIRST_LEADER,
-                has_leader_failed: false,
                 proposals: 0,
             }),
         });
+        follower
+            .log
+            .create_system_namespace(dedup::REPLY_NAMESPACE)
+            .unwrap();
         let store = Store::on_node(Arc::clone(&follower) as _, parts);
         (follower, store)
     }
@@ -104,6 +107,7 @@ impl Follower {
             Fate::AnsweredByOldBuild(answer) => return Ok(Some(encode(answer, true).into())),
             Fate::Garbled => return Ok(Some(Bytes::from_static(b"garbled"))),
             Fate::Undelivered => return Ok(None),
+            Fate::Reset => return Err(Error::Unknown("the connection was reset".into())),
             Fate::LostBeforeCommit => {}
             Fate::LostAfterCommit(answer) => {
                 let id = delivery.id.unwrap();
@@ -115,17 +119,13 @@ impl Follower {
                 stored.unwrap();
             }
         }
-        state.has_leader_failed = true;
+        state.leader += 1;
         Err(Error::Unknown("the connection was lost".into()))
     }
 }
 
 impl Replicator for Follower {
     fn read_barrier(&self, _: ReadLevel) -> BoxFuture<'_, Result<ReadPoint>> {
-        let mut state = self.state.lock();
-        if std::mem::take(&mut state.has_leader_failed) {
-            state.leader += 1;
-        }
         Box::pin(ready(Ok(ReadPoint {
             db: self.db.clone(),
             index: Some(0),
@@ -142,7 +142,7 @@ impl Replicator for Follower {
             node: ID,
             role: Role::Follower,
             failure: None,
-            term: 1,
+            term: self.leader_id().unwrap(),
             leader: self.leader_id(),
             last_index: None,
             committed: None,

@@ -2,8 +2,8 @@
 //!
 //! The leader has the newest data, and its latches put all requests for a key into one queue. A follower therefore
 //! forwards the whole request, with its caller. A request that the leader did not accept was not applied, and runs on
-//! this node, which is just as safe. A request without an answer may have been applied, and is retried only if it can
-//! be deduplicated ([`firn_store::dedup`]).
+//! this node, which is just as safe. A try without an answer may have been applied. It is
+//! [settled](firn_store::dedup) before the request is tried again or refused.
 //!
 //! A blocking command waits at the leader, so that the clients of all nodes are served in one order.
 
@@ -20,21 +20,19 @@ use firn_redis::multi::CommandList;
 use firn_redis::request::{AttemptResult, CommandRequest, CommandResponse, Delivery, Form};
 use firn_redis::wait::Unblock;
 use firn_redis::{Redis, wire};
-use firn_replica::{Error as ReplicaError, NodeId, ReadLevel};
+use firn_replica::receipts::SETTLE_LIMIT;
 use firn_store::Store;
 use firn_store::access::Caller;
 use firn_store::backend::Node;
-use firn_store::dedup::{
-    RequestId, RequestStatus, Slots, {self},
-};
+use firn_store::dedup::{self, RequestId, Slots};
 use firn_store::error::Error;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-/// Interval between polls for a new leader.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval between tries to learn the outcome of a blocking command.
-const RESOLVE_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between attempts to settle a try.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
+/// A request is refused after this many tries without an answer, because it may be their cause.
+const MAX_LOST_TRIES: u32 = 8;
 /// How long to send version 1 requests to a leader that has rejected version 2, in milliseconds.
 const OLD_LEADER_MS: u64 = 2_000;
 
@@ -42,20 +40,22 @@ const OLD_LEADER_MS: u64 = 2_000;
 /// have in flight to another. Further clients wait on their own node.
 const MAX_REMOTE_WAITS: usize = 1_024;
 
-/// What became of a request whose leader failed.
-enum Recovered {
-    /// It was applied, with this encoded answer.
-    Applied(Bytes),
-    NotApplied,
+/// What became of one try.
+enum Tried {
+    Ended(AttemptResult),
+    /// It may have been applied, or may still be, unless it is settled.
+    Lost(Error),
 }
 
-/// The state of one forwarded request across its tries.
-struct Tries<'a> {
-    request: &'a Arc<CommandRequest>,
-    unblock: &'a Unblock,
-    delivery: Delivery,
-    /// Set while it is unknown whether a try has taken effect: since when, on the monotonic clock.
-    unresolved_since: Option<Duration>,
+impl From<AttemptResult> for Tried {
+    fn from(answer: AttemptResult) -> Self {
+        match answer {
+            Err(CommandError::Failed(error)) if error.code == Code::OutcomeUnknown => {
+                Self::Lost(*error)
+            }
+            answer => Self::Ended(answer),
+        }
+    }
 }
 
 /// Runs commands in this cluster: on its leader if possible, and otherwise on this server.
@@ -98,9 +98,10 @@ impl Forwarder {
             prefers_leader: prefers_leader || is_node && is_scan,
             ..Origin::default()
         };
-        loop {
+        let mut lost_tries = 0;
+        while lost_tries < MAX_LOST_TRIES {
             let answer = if prefers_leader && let Some(node) = self.store.backend.follower() {
-                Box::pin(self.forward(caller, &**node, request, unblock)).await
+                Box::pin(self.forward(caller, &**node, request, unblock, &mut lost_tries)).await
             } else {
                 self.redis
                     .execute_here(caller, request, origin, unblock)
@@ -111,6 +112,10 @@ impl Forwarder {
             }
             prefers_leader = origin.prefers_leader;
         }
+        let detail = format!(
+            "the leader or the connection to it failed {MAX_LOST_TRIES} times; nothing was written"
+        );
+        Err(Error::new(Code::NoLeader, detail).into())
     }
 
     /// Whether the leader should run a request. Scans and blocking reads run here, to take load off the leader. If
@@ -124,59 +129,58 @@ impl Forwarder {
         !only_waits && (commands.keys().next().is_some() || !request.watched.is_empty())
     }
 
-    /// Tries until the request has an answer, always with the same ID.
+    /// Makes one try, and settles it if its answer is lost. `None` means that it has had no effect, and never will.
     async fn forward(
         &self,
         caller: &Caller,
         node: &dyn Node,
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
+        lost_tries: &mut u32,
     ) -> AttemptResult {
         let slot = self.slots.take();
         let can_dedup = node.db().format_level() >= dedup::FORMAT_VERSION;
-        let id = can_dedup.then(|| slot.request_id(|| self.store.random()));
-        let mut tries = Tries {
-            request,
-            unblock,
-            delivery: Delivery {
-                id,
-                ..Delivery::default()
-            },
-            unresolved_since: None,
+        let delivery = Delivery {
+            id: can_dedup.then(|| slot.request_id(|| self.store.random())),
+            is_version_1: self.now_ms() < self.old_leader_until_ms.load(Ordering::Relaxed),
+            ..Delivery::default()
         };
-        let answer = loop {
-            let answer = self.try_once(caller, node, &mut tries).await;
-            if matches!(&answer, Err(CommandError::Failed(error)) if self.must_resolve(error, &tries))
-            {
-                tries.delivery.is_retry = true;
-                tries
-                    .unresolved_since
-                    .get_or_insert(self.store.clock().monotonic());
-            }
-            let is_unresolved = matches!(answer, Ok(None) | Err(CommandError::Failed(_)));
-            // A blocked client keeps waiting through an outage, but only while a cached reply would still exist.
-            let limit = request
-                .blocking
-                .filter(|_| !unblock.is_set())
-                .map(|blocking| blocking.limit);
-            let max_wait = limit
-                .unwrap_or_default()
-                .min(Duration::from_millis(dedup::REPLY_TTL_MS / 2));
-            match tries.unresolved_since.filter(|_| is_unresolved) {
-                Some(since)
-                    if self.store.clock().monotonic()
-                        > since + max_wait.max(node.request_timeout()) =>
-                {
-                    let detail =
-                        "the leader failed while it had this command, and no other took over";
-                    break Err(Error::new(Code::OutcomeUnknown, detail).into());
+        let sendable = if delivery.is_version_1 {
+            self.for_old_leader(caller, request)
+        } else {
+            Some(Arc::clone(request))
+        };
+        let sent = sendable.as_ref().unwrap_or(request);
+        let has_script = sent.commands.scripts().next().is_some();
+        let script_term = has_script.then(|| node.status().term);
+        let sent_at = self.store.clock().monotonic();
+        let tried = if sendable.is_some()
+            && let Some(tried) = self.try_leader(caller, node, sent, delivery, unblock).await
+        {
+            tried
+        } else {
+            self.try_here(caller, sent, delivery, unblock).await
+        };
+        let answer = match (tried, delivery.id) {
+            (Tried::Ended(answer), _) => answer,
+            (Tried::Lost(unknown), None) => Err(unknown.into()),
+            (Tried::Lost(unknown), Some(id)) => {
+                let response = Box::pin(self.settle(caller, node, sent, id, unblock)).await?;
+                if is_withdrawal(&response) {
+                    let may_have_expired = self.store.clock().monotonic() >= sent_at + SETTLE_LIMIT;
+                    if may_have_expired || has_script && unblock.is_set() {
+                        return Err(unknown.into());
+                    }
+                    if script_term.is_some_and(|term| term != node.status().term) {
+                        self.require_safe_retry(sent)?;
+                    }
+                    *lost_tries += 1;
+                    // The front end repeats a blocking command, with the rest of its timeout.
+                    return Ok(sent.may_wait().then_some(response));
                 }
-                Some(_) => tokio::time::sleep(RESOLVE_INTERVAL).await,
-                None if matches!(answer, Ok(None)) && tries.delivery.is_retry => {}
-                None => break answer,
+                Ok(Some(response))
             }
         };
-        slot.free();
         if let Ok(Some(response)) = &answer
             && !response.is_aborted
             && response.db != request.db
@@ -185,94 +189,128 @@ impl Forwarder {
             // applied, and an error would make the client repeat it.
             let _ = self.store.read_barrier(false, response.index).await;
         }
-        answer
+        as_answer_to(request, sent, answer)
     }
 
-    /// Whether a shard must be asked again before the request may end or go elsewhere, because a try may have taken
-    /// effect or still can. A refusal by the fence has not recorded the retry.
-    fn must_resolve(&self, error: &Error, tries: &Tries<'_>) -> bool {
-        let mut scripts = tries.request.commands.scripts();
-        match error.code {
-            Code::OutcomeUnknown if self.store.is_sharded() && tries.delivery.id.is_some() => {
-                scripts.all(|script| self.redis.scripts().has_completed(script))
-            }
-            _ => error.is_fenced() && tries.delivery.is_retry,
-        }
+    fn now_ms(&self) -> u64 {
+        self.store.clock().monotonic().as_millis() as u64
     }
 
-    /// Sends the request to the leader, or runs it here if the leader does not accept it.
-    async fn try_once(
+    /// Has the leader run a request. `None` if no leader has accepted it.
+    async fn try_leader(
         &self,
         caller: &Caller,
         node: &dyn Node,
-        tries: &mut Tries<'_>,
-    ) -> AttemptResult {
-        let request = tries.request;
-        let forwarding = &self;
-        let now_ms = self.store.clock().monotonic().as_millis() as u64;
-        if !tries.delivery.is_retry {
-            tries.delivery.is_version_1 =
-                now_ms < forwarding.old_leader_until_ms.load(Ordering::Relaxed);
-        }
-        let is_version_1 = tries.delivery.is_version_1;
-        let sent = if is_version_1 {
-            self.for_old_leader(caller, request)
-        } else {
-            Some(Arc::clone(request))
+        request: &CommandRequest,
+        delivery: Delivery,
+        unblock: &Unblock,
+    ) -> Option<Tried> {
+        let _permit = match delivery.id {
+            _ if !request.may_wait() => None,
+            Some(_) => Some(self.remote_waits.try_acquire().ok()?),
+            None => return None,
         };
-        let permit = request
-            .may_wait()
-            .then(|| forwarding.remote_waits.try_acquire().ok());
-        let can_wait = permit
-            .as_ref()
-            .is_none_or(|permit| permit.is_some() && tries.delivery.id.is_some());
-        if let Some(sent) = sent.as_ref().filter(|_| can_wait)
-            && let Some(bytes) = self.send_to_leader(caller, node, sent, tries).await?
-        {
-            let unreadable =
-                || Error::new(Code::OutcomeUnknown, "cannot decode the leader's reply");
-            let (version, answer) = wire::decode_answer(&bytes).ok_or_else(unreadable)?;
-            match answer {
-                // The receiver is not the leader, or cannot decode the request. It has applied nothing.
-                Err(CommandError::Failed(error)) if error.code == Code::NoLeader => {
-                    if version == wire::VERSION_1 && !is_version_1 && !tries.delivery.is_retry {
-                        forwarding
-                            .old_leader_until_ms
-                            .store(now_ms + OLD_LEADER_MS, Ordering::Relaxed);
-                        return Ok(None);
-                    }
+        let bytes = match call_leader(caller, node, request, delivery, unblock).await {
+            Ok(bytes) => bytes?,
+            Err(error) => return Some(Tried::Lost(error.into())),
+        };
+        match wire::decode_answer(&bytes) {
+            // The receiver is not the leader, or cannot decode the request. It has applied nothing.
+            Some((version, Err(CommandError::Failed(error)))) if error.code == Code::NoLeader => {
+                if version != wire::VERSION_1 || delivery.is_version_1 {
+                    return None;
                 }
-                Ok(Some(response)) if !response.is_for(sent) => return Err(unreadable().into()),
-                answer => {
-                    self.record_completed_scripts(sent, &answer);
-                    return as_answer_to(request, sent, answer);
-                }
+                self.old_leader_until_ms
+                    .store(self.now_ms() + OLD_LEADER_MS, Ordering::Relaxed);
+                Some(Tried::Ended(Ok(None)))
+            }
+            Some((_, answer)) if !matches!(&answer, Ok(Some(response)) if !response.is_for(request)) =>
+            {
+                self.record_completed_scripts(request, &answer);
+                Some(answer.into())
+            }
+            _ => {
+                let unreadable =
+                    Error::new(Code::OutcomeUnknown, "cannot decode the leader's reply");
+                Some(Tried::Ended(Err(unreadable.into())))
             }
         }
-        // Deduplicate in two cases. On a retry, an old leader may still be running an earlier try, whose cached reply
-        // must fit this one. For a blocking command, the outcome of the write that takes its data can be lost like that
-        // of a forwarded request. A shard always deduplicates, because it retries every unknown outcome.
-        let delivery = Some(tries.delivery).filter(|delivery| {
-            delivery.is_retry || request.blocking.is_some() || self.store.is_sharded()
-        });
+    }
+
+    /// Runs a request on this node, which forwards only its writes.
+    async fn try_here(
+        &self,
+        caller: &Caller,
+        request: &Arc<CommandRequest>,
+        delivery: Delivery,
+        unblock: &Unblock,
+    ) -> Tried {
+        // The node settles a lost write by itself, but not for as long as a blocked client waits, and not in a shard
+        // that has an older format version.
+        let stores_reply = request.blocking.is_some() || self.store.is_sharded();
         let origin = Origin {
-            delivery,
+            delivery: stores_reply.then_some(delivery),
             prefers_leader: true,
             ..Origin::default()
         };
-        let sent = sent.as_ref().unwrap_or(request);
         let answer = self
             .redis
-            .execute_here(caller, sent, origin, tries.unblock)
+            .execute_here(caller, request, origin, unblock)
             .await;
-        let is_unknown = matches!(&answer, Err(CommandError::Failed(error)) if error.code == Code::OutcomeUnknown);
-        if is_unknown && request.blocking.is_some() && tries.delivery.id.is_some() {
-            tries.delivery.is_retry = true;
-            tries
-                .unresolved_since
-                .get_or_insert(self.store.clock().monotonic());
+        if stores_reply {
+            answer.into()
+        } else {
+            Tried::Ended(answer)
         }
-        as_answer_to(request, sent, answer)
+    }
+
+    /// Returns the stored answer of a try, or else [withdraws](is_withdrawal) it.
+    async fn settle(
+        &self,
+        caller: &Caller,
+        node: &dyn Node,
+        request: &Arc<CommandRequest>,
+        id: RequestId,
+        unblock: &Unblock,
+    ) -> Result<CommandResponse, CommandError> {
+        let origin = Origin {
+            delivery: Some(Delivery {
+                id: Some(id),
+                is_retry: true,
+                ..Delivery::default()
+            }),
+            only_resolves: true,
+            ..Origin::default()
+        };
+        let began = self.store.clock().monotonic();
+        let never_set = Unblock::default();
+        loop {
+            // A refusal of the settlement says nothing about the try.
+            match self
+                .redis
+                .execute_here(caller, request, origin, &never_set)
+                .await
+            {
+                Ok(Some(response)) => return Ok(response),
+                Err(reply @ CommandError::Error(_)) => return Err(reply),
+                Err(CommandError::Failed(error)) if error.detail == dedup::REPLY_LOST => {
+                    return Err(CommandError::Failed(error));
+                }
+                Ok(None) | Err(_) => {}
+            }
+            // A blocked client keeps waiting through an outage.
+            let limit = match request.blocking {
+                Some(blocking) if !unblock.is_set() => blocking.limit.min(SETTLE_LIMIT),
+                _ => Duration::ZERO,
+            };
+            if self.store.clock().monotonic() >= began + limit.max(node.request_timeout())
+                || self.store.is_draining()
+            {
+                let detail = "the leader failed while it had this command, and no other took over";
+                return Err(Error::new(Code::OutcomeUnknown, detail).into());
+            }
+            tokio::time::sleep(SETTLE_INTERVAL).await;
+        }
     }
 
     /// The part of a request that version 1 of the wire format can express: of a pipeline, the first command.
@@ -317,92 +355,6 @@ impl Forwarder {
             .for_each(|script| self.redis.scripts().record_completed(script));
     }
 
-    /// Sends a request to the leader, and to the next leader if the first fails without applying it. `None` means that
-    /// the last try was not delivered.
-    async fn send_to_leader(
-        &self,
-        caller: &Caller,
-        node: &dyn Node,
-        request: &CommandRequest,
-        tries: &mut Tries<'_>,
-    ) -> Result<Option<Bytes>, Error> {
-        loop {
-            let leader = node.status().leader;
-            // Scripts, large commands and requests in the same attempt can take any time. A blocking command cannot,
-            // because the leader limits its wait.
-            let may_be_slow = !request.may_wait();
-            let message = wire::encode_request(caller, request, tries.delivery);
-            let mut call = node.forward(message.into(), may_be_slow);
-            let may_be_ended = request.may_wait() || request.commands.scripts().next().is_some();
-            let called = match tries.delivery.id.filter(|_| may_be_ended) {
-                None => call.await,
-                Some(id) => tokio::select! {
-                    biased;
-                    called = &mut call => called,
-                    // If the message is lost, the leader ends the wait by itself.
-                    () = tries.unblock.wait() => {
-                        let unblock = node.forward(wire::encode_unblock(id).into(), false);
-                        tokio::join!(biased; call, unblock).0
-                    }
-                },
-            };
-            let (Err(ReplicaError::Unknown(_)), Some(id)) = (&called, tries.delivery.id) else {
-                return Ok(called?);
-            };
-            tries.delivery.is_retry = true;
-            if request.may_wait() {
-                // The leader may be alive, so ask again. The retry either learns the outcome of this try, or prevents
-                // this try from taking data later.
-                tries
-                    .unresolved_since
-                    .get_or_insert(self.store.clock().monotonic());
-                return Ok(called?);
-            }
-            // If the leader changed in the meantime, the receiver of the request is unknown.
-            let found = match leader.filter(|id| node.status().leader == Some(*id)) {
-                Some(receiver) => self.recover_reply(node, receiver, &id).await,
-                None => None,
-            };
-            match found {
-                Some(Recovered::Applied(answer)) => return Ok(Some(answer)),
-                Some(Recovered::NotApplied) => {
-                    if let Err(refusal) = self.require_safe_retry(request) {
-                        let answer = self.call_off(caller, request, tries.delivery).await?;
-                        return answer.map(Some).ok_or(refusal);
-                    }
-                }
-                None => return Ok(called?),
-            }
-        }
-    }
-
-    /// Records a request as done without running it, so that a failed leader cannot apply it when it comes back.
-    /// Returns the request's encoded answer if that has happened already.
-    async fn call_off(
-        &self,
-        caller: &Caller,
-        request: &CommandRequest,
-        delivery: Delivery,
-    ) -> Result<Option<Bytes>, Error> {
-        let origin = Origin {
-            delivery: Some(delivery),
-            only_resolves: true,
-            ..Origin::default()
-        };
-        let (request, unblock) = (Arc::new(request.clone()), Unblock::default());
-        let resolving = self.redis.execute_here(caller, &request, origin, &unblock);
-        match Box::pin(resolving).await {
-            Ok(Some(response)) if response.blocked.is_some() && response.reply.is_empty() => {
-                Ok(None)
-            }
-            Ok(None) | Err(CommandError::Failed(_) | CommandError::Fenced(_)) => {
-                let detail = "the leader failed while it ran this script, and may still apply it";
-                Err(Error::new(Code::OutcomeUnknown, detail))
-            }
-            answer => Ok(Some(wire::encode_answer(&answer, false, 0).into())),
-        }
-    }
-
     /// Refuses to retry a script that was running when its leader failed, unless it completed before. The script may
     /// have caused the failure, and retries would then stop one node after the other.
     pub(crate) fn require_safe_retry(&self, request: &CommandRequest) -> Result<(), Error> {
@@ -415,45 +367,38 @@ impl Forwarder {
         tracing::warn!("{detail}");
         Err(Error::new(Code::NoLeader, detail))
     }
+}
 
-    /// Looks for the cached reply of a request whose leader failed. Returns `None` if the outcome is unknown.
-    async fn recover_reply(
-        &self,
-        node: &dyn Node,
-        receiver: NodeId,
-        id: &RequestId,
-    ) -> Option<Recovered> {
-        let begun = self.store.clock().monotonic();
-        while self.store.clock().monotonic().saturating_sub(begun) < node.request_timeout() {
-            // Once a new leader is established, no further entry of the old leader can commit.
-            let barrier = node.read_barrier(ReadLevel::Linearizable).await;
-            if barrier.is_ok()
-                && node
-                    .status()
-                    .leader
-                    .is_some_and(|leader| leader != receiver)
-            {
-                let Some(replies) = self.store.system_namespace(dedup::REPLY_NAMESPACE).ok()?
-                else {
-                    return Some(Recovered::NotApplied);
-                };
-                let key = id.key();
-                let read = self
-                    .store
-                    .read_inline_or_blocking(move |store| store.get_newest(&replies, &key));
-                let entry = read.await.ok()?;
-                return match entry.as_ref().map(|entry| id.status(&entry.value)) {
-                    // The request may have been applied, but its reply is not available.
-                    Some(RequestStatus::Applied([]) | RequestStatus::Superseded) => None,
-                    Some(RequestStatus::Applied(answer)) => {
-                        Some(Recovered::Applied(Bytes::copy_from_slice(answer)))
-                    }
-                    Some(RequestStatus::NotApplied) | None => Some(Recovered::NotApplied),
-                };
+/// Whether this response to a settlement says that the try was not applied, and never will be.
+pub(crate) fn is_withdrawal(response: &CommandResponse) -> bool {
+    response.blocked.is_some() && response.reply.is_empty()
+}
+
+/// Sends a request to the leader once. `None` means that it was not delivered.
+async fn call_leader(
+    caller: &Caller,
+    node: &dyn Node,
+    request: &CommandRequest,
+    delivery: Delivery,
+    unblock: &Unblock,
+) -> firn_replica::Result<Option<Bytes>> {
+    // Scripts, large commands and requests in the same attempt can take any time. A blocking command cannot, because the
+    // leader limits its wait.
+    let may_be_slow = !request.may_wait();
+    let message = wire::encode_request(caller, request, delivery);
+    let mut call = node.forward(message.into(), may_be_slow);
+    let may_be_ended = request.may_wait() || request.commands.scripts().next().is_some();
+    match delivery.id {
+        Some(id) if may_be_ended => tokio::select! {
+            biased;
+            called = &mut call => called,
+            // If the message is lost, the leader ends the wait by itself.
+            () = unblock.wait() => {
+                let unblock = node.forward(wire::encode_unblock(id).into(), false);
+                tokio::join!(biased; call, unblock).0
             }
-            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-        }
-        None
+        },
+        _ => call.await,
     }
 }
 

@@ -96,7 +96,7 @@ async fn a_command_that_a_failed_leader_has_committed_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn a_command_that_a_failed_leader_has_not_committed_is_retried_with_the_same_id() {
+async fn a_command_that_a_failed_leader_has_not_committed_is_withdrawn_and_sent_again() {
     // The reply to the first command stays in the slot that the second one uses.
     let (follower, forwarder) = forwarder(vec![
         Fate::LostAfterCommit(replied(":1\r\n")),
@@ -107,8 +107,27 @@ async fn a_command_that_a_failed_leader_has_not_committed_is_retried_with_the_sa
     assert_eq!(reply_of(run(&forwarder, &[INCR]).await), ":2\r\n");
     let sent = follower.sent();
     let (first, retry) = (sent[1].1, sent[2].1);
-    assert_eq!(retry.id, first.id);
-    assert!(retry.is_retry && !first.is_retry);
+    assert_ne!(retry.id, first.id);
+    assert_eq!(follower.proposals(), 1);
+}
+
+#[tokio::test]
+async fn a_reset_connection_only_delays_a_command_or_a_new_script() {
+    for command in [INCR, SCRIPT] {
+        let (follower, forwarder) = forwarder(vec![Fate::Reset, Fate::Answered(replied(":1\r\n"))]);
+        assert_eq!(reply_of(run(&forwarder, &[command]).await), ":1\r\n");
+        assert_eq!(follower.proposals(), 1, "the first try is withdrawn");
+    }
+}
+
+#[tokio::test]
+async fn a_command_is_refused_only_after_all_its_tries_are_withdrawn() {
+    let (follower, forwarder) = forwarder((0..MAX_LOST_TRIES).map(|_| Fate::Reset).collect());
+    assert_eq!(
+        failure_of(run(&forwarder, &[INCR]).await).code,
+        Code::NoLeader
+    );
+    assert_eq!(follower.proposals(), follower.sent().len());
 }
 
 #[tokio::test]
@@ -124,8 +143,6 @@ async fn without_deduplication_a_lost_command_has_an_unknown_outcome() {
 #[tokio::test]
 async fn a_new_script_is_not_retried_after_its_leader_failed() {
     let (follower, forwarder) = forwarder(vec![Fate::LostBeforeCommit]);
-    let replies = follower.log.create_system_namespace(dedup::REPLY_NAMESPACE);
-    replies.unwrap();
     let failure = failure_of(run(&forwarder, &[SCRIPT]).await);
     assert_eq!(failure.code, Code::NoLeader);
     assert!(failure.detail.contains("was not retried"), "{failure:?}");
@@ -161,7 +178,7 @@ async fn a_script_that_has_completed_before_survives_a_failover() {
     ]);
     assert_eq!(reply_of(run(&forwarder, &[SCRIPT]).await), ":1\r\n");
     assert_eq!(reply_of(run(&forwarder, &[SCRIPT]).await), ":2\r\n");
-    assert!(follower.sent()[2].1.is_retry);
+    assert_eq!(follower.sent().len(), 3);
 }
 
 #[tokio::test]

@@ -1,9 +1,8 @@
 //! Runs a request on the leader of another shard, exactly once.
 //!
 //! A request that may write has an ID, and its reply is stored in the batch of its writes ([`firn_store::dedup`]).
-//! After an unknown outcome the sender repeats it as a *retry*, at the same shard, even if its keys have moved since. A
-//! retry returns the stored reply, or else stores its own, which may be a refusal. Either way the first try can no
-//! longer take effect. Only then may the sender turn to another shard, with a new ID.
+//! After an unknown outcome the sender settles the try at the same shard, even if its keys have moved since. That
+//! returns the stored reply, or else withdraws the try. Only then may the sender try again, with a new ID.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +18,18 @@ use firn_redis::{Watched, wire};
 use firn_replica::planted::{
     Bug, {self},
 };
+use firn_replica::receipts::SETTLE_LIMIT;
 use firn_replica::shard::{Blocker, ShardId};
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::wire_struct;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::access::Caller;
 use firn_store::backoff::Backoff;
+use firn_store::dedup::REPLY_LOST;
 use firn_store::error::{Error, Result};
 use tokio::time::sleep;
 
+use crate::command::forward::is_withdrawal;
 use crate::command::router::CommandRouter;
 
 /// The first and the longest pause before a retry.
@@ -269,7 +271,7 @@ impl CommandRouter {
             absent_at,
         };
         let mut sent = self.deliver(caller, shard, &request, call, delivery).await;
-        slot.free();
+        drop(slot);
         if let Sent::Answered(Ok(response)) = &mut sent {
             response.index = None;
             if !response.is_aborted && response.db != request.db {
@@ -280,7 +282,7 @@ impl CommandRouter {
         sent
     }
 
-    /// Sends a request until its outcome is known.
+    /// Makes one try, and settles it if its answer is lost.
     async fn deliver(
         &self,
         caller: &Caller,
@@ -289,69 +291,84 @@ impl CommandRouter {
         mut call: CommandCall,
         mut delivery: Delivery,
     ) -> Sent {
-        let mut deadline = None;
-        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
-        loop {
-            call.request = wire::encode_request(caller, request, delivery).into();
-            let answer = match self.rpc.try_shard(shard, &call).await {
-                Ok((_, bytes)) => decode(&bytes, request, call.only_resolves),
-                Err(error) => Err(error.into()),
-            };
-            if !call.only_resolves {
-                self.forwarder.record_completed_scripts(request, &answer);
-            }
-            let error = match answer {
-                Ok(Some(response)) if response.blocked.is_some() && response.reply.is_empty() => {
-                    let refused = self.forwarder.require_safe_retry(request).err();
-                    return match refused {
-                        Some(error) => Sent::Answered(Err(error.into())),
-                        None => Sent::Unserved(Error::new(Code::NoLeader, "its leader failed")),
-                    };
-                }
+        call.request = wire::encode_request(caller, request, delivery).into();
+        let (error, sent_at) = loop {
+            let sent_at = self.store.clock().monotonic();
+            let answer = self.send(shard, request, &call).await;
+            self.forwarder.record_completed_scripts(request, &answer);
+            match answer {
                 Ok(Some(response)) => return Sent::Answered(Ok(response)),
                 // The keys were busy, or the receiver is no longer the leader.
-                Ok(None) if !delivery.is_retry => continue,
-                Ok(None) => Error::new(Code::NoLeader, "its leader is busy"),
-                // Such an error is not a stored reply, so it says nothing about the earlier try.
-                Err(CommandError::Failed(error))
-                    if is_node_failure(&error) || delivery.is_retry && error.is_server_error() =>
-                {
-                    *error
+                Ok(None) => {}
+                Err(CommandError::Failed(error)) if is_node_failure(&error) => {
+                    break (*error, sent_at);
                 }
                 Err(error) => return Sent::Answered(Err(error)),
-            };
-            let is_unknown = error.code == Code::OutcomeUnknown;
-            if is_unknown && call.coordinates {
+            }
+        };
+        if error.code != Code::OutcomeUnknown {
+            return Sent::Unserved(error);
+        }
+        if call.coordinates {
+            return Sent::Answered(Err(error.into()));
+        }
+        if delivery.id.is_some() && !planted::is(Bug::RetryAtNewOwner) {
+            delivery.is_retry = true;
+            call.request = wire::encode_request(caller, request, delivery).into();
+            call.only_resolves = true;
+            call.watched.clear();
+            call.absent_at.clear();
+            match self.settle(shard, request, &call).await {
+                Ok(response) if is_withdrawal(&response) => {}
+                answer => return Sent::Answered(answer),
+            }
+            if self.store.clock().monotonic() >= sent_at + SETTLE_LIMIT {
                 return Sent::Answered(Err(error.into()));
             }
-            let may_crash = is_unknown
-                && request
-                    .commands
-                    .scripts()
-                    .any(|script| !self.redis.scripts().has_completed(script));
-            if may_crash && delivery.id.is_none() {
-                let refused = self
-                    .forwarder
-                    .require_safe_retry(request)
-                    .err()
-                    .unwrap_or(error);
-                return Sent::Answered(Err(refused.into()));
-            }
-            let may_have_run = delivery.is_retry || is_unknown && delivery.id.is_some();
-            if !may_have_run || planted::is(Bug::RetryAtNewOwner) {
-                return Sent::Unserved(error);
-            }
-            delivery.is_retry = true;
-            call.only_resolves = call.only_resolves || may_crash;
-            let now = self.store.clock().monotonic();
-            if now >= *deadline.get_or_insert(now + self.members.request_timeout())
+        }
+        match self.forwarder.require_safe_retry(request) {
+            Ok(()) => Sent::Unserved(Error::new(Code::NoLeader, "its leader failed")),
+            Err(refusal) => Sent::Answered(Err(refusal.into())),
+        }
+    }
+
+    /// Sends a settlement until the shard answers it.
+    async fn settle(
+        &self,
+        shard: ShardId,
+        request: &CommandRequest,
+        call: &CommandCall,
+    ) -> Result<CommandResponse, CommandError> {
+        let deadline = self.store.clock().monotonic() + self.members.request_timeout();
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        loop {
+            // A refusal of the settlement says nothing about the try.
+            let cause = match self.send(shard, request, call).await {
+                Ok(Some(response)) => return Ok(response),
+                Err(reply @ CommandError::Error(_)) => return Err(reply),
+                Err(CommandError::Failed(error)) => error.detail,
+                Ok(None) | Err(_) => "its leader is busy".to_owned(),
+            };
+            if cause == REPLY_LOST
+                || self.store.clock().monotonic() >= deadline
                 || self.store.is_draining()
             {
-                let detail = format!("shard {shard} may have run the command: {}", error.detail);
-                return Sent::Answered(Err(Error::new(Code::OutcomeUnknown, detail).into()));
+                let cause = cause.trim_end_matches("; nothing was written");
+                let detail = format!("shard {shard} may have run the command: {cause}");
+                return Err(Error::new(Code::OutcomeUnknown, detail).into());
             }
             sleep(backoff.next_delay()).await;
         }
+    }
+
+    async fn send(
+        &self,
+        shard: ShardId,
+        request: &CommandRequest,
+        call: &CommandCall,
+    ) -> AttemptResult {
+        let (_, bytes) = self.rpc.try_shard(shard, call).await?;
+        decode(&bytes, request, call.only_resolves)
     }
 }
 

@@ -1,0 +1,73 @@
+//! Learns the outcome of a write whose response is lost, from the cluster's [receipts](crate::receipts).
+//!
+//! Until a try is settled, its only possible error is [`Error::Unknown`]: a refusal of the settlement says nothing about
+//! the try. Callers limit the time.
+
+use std::time::Duration;
+
+use firn_engine::formats;
+use tokio::time::{sleep, timeout};
+
+use crate::command::Write;
+use crate::error::Error;
+use crate::node::writes::{Proposed, Source};
+use crate::node::{Inner, MAX_BACKOFF, MIN_BACKOFF};
+use crate::outcome::Outcome;
+use crate::receipts::SETTLE_LIMIT;
+use crate::request_id::RequestId;
+
+impl Inner {
+    /// Makes one try of a write, and settles it if necessary. A withdrawn try fails like one that found no leader.
+    pub(super) async fn try_write(&self, write: Write, source: Source) -> Proposed {
+        if write.has_id() || self.machine.format_version() < formats::RECEIPTS {
+            return self.submit(vec![write], source).await;
+        }
+        let slot = self.writes.slots.take();
+        let id = slot.request_id(|| self.node_env.env.entropy.next_u64());
+        let sent_at = self.monotonic();
+        match self.submit(vec![write.with_id(Some(id))], source).await {
+            Err(unknown @ Error::Unknown(_)) => {
+                let settled = Box::pin(self.settle(id, sent_at)).await;
+                settled.unwrap_or(Err(unknown))
+            }
+            known => known,
+        }
+    }
+
+    /// The result of the try that was sent at the monotonic time `sent_at`. `None` if this node cannot learn it.
+    async fn settle(&self, id: RequestId, sent_at: Duration) -> Option<Proposed> {
+        let mut source = Source::Local;
+        let mut backoff = MIN_BACKOFF;
+        let (entry, outcomes) = loop {
+            self.check_can_serve().ok()?;
+            let before = self.term_and_leader();
+            match self.submit(vec![Write::settle(id)], source).await {
+                Ok(settled) => break settled,
+                Err(Error::Closed | Error::Failed(_)) => return None,
+                Err(Error::Delayed) => source = Source::Delayed,
+                Err(_) => {}
+            }
+            let _ = timeout(backoff, self.new_leader(before)).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        };
+        match outcomes.first()? {
+            Outcome::Withdrawn if self.monotonic() < sent_at + SETTLE_LIMIT => {
+                Some(Err(Error::NotLeader { leader: None }))
+            }
+            Outcome::Withdrawn | Outcome::Forgotten => None,
+            _ => Some(Ok((entry, outcomes))),
+        }
+    }
+
+    /// Resolves some time after a term later than `term` has a leader. The previous leader may never respond, although
+    /// its connections are alive: for example, if its disk has stopped.
+    pub(super) async fn leader_replaced(&self, term: u64) {
+        loop {
+            sleep(self.options.timing.election_max).await;
+            let (current_term, leader) = self.term_and_leader();
+            if current_term > term && leader.is_some() {
+                return;
+            }
+        }
+    }
+}
