@@ -163,6 +163,10 @@ impl Write {
         }
     }
 
+    pub(crate) fn is_settlement(&self) -> bool {
+        matches!(self.label, Some(Label::Settle(_)))
+    }
+
     pub(crate) fn has_id(&self) -> bool {
         self.label.is_some()
     }

@@ -141,6 +141,31 @@ impl Slot<'_> {
     }
 }
 
+/// Calls a function if it is dropped before [`OnCancel::disarm`]. A sender uses it to withdraw a try for which nobody
+/// waits any more.
+#[derive(Debug)]
+pub struct OnCancel<F: FnOnce()>(Option<F>);
+
+impl<F: FnOnce()> OnCancel<F> {
+    /// Arms the guard.
+    pub fn new(withdraw: F) -> Self {
+        Self(Some(withdraw))
+    }
+
+    /// Drops the guard without effect.
+    pub fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl<F: FnOnce()> Drop for OnCancel<F> {
+    fn drop(&mut self) {
+        if let Some(withdraw) = self.0.take() {
+            withdraw();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,25 +1,36 @@
-//! Drops the requests of clients that have left, while a cluster node is [interrupted](Node::is_interrupted).
+//! Drops the requests of clients that have left.
 //!
-//! A node that was frozen or cut off may hold a request for longer than its client waits. The client has then closed
-//! the connection, and may have written a newer value through another node. The old request must not follow it.
+//! A server may hold a request for longer than its client waits. The client has then closed the connection, and may have
+//! written a newer value. The old request must not follow it.
 //!
-//! A connection does not read while its request is running, so it cannot notice that by itself. At other times a client
-//! that has closed only its sending half gets its replies.
+//! A connection does not read while its request is running. So its socket is checked in two cases:
+//!
+//! * One of its writes has been [waiting](firn_service::waiting) for [`WAIT_BEFORE_CHECK`], whatever for.
+//! * The node is [interrupted](Node::is_interrupted). After a freeze, even a request that it has just read may be old.
+//!
+//! At other times a client that has closed only its sending half gets its replies.
 //!
 //! A client's close arrives behind its data, so it is not seen if that data overflows the socket's receive buffer.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::os::fd::RawFd;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use firn_io::hangup::have_peers_closed;
 use firn_replica::Node;
+use firn_service::waiting;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
 
 /// The interval between checks. It takes two to drop a connection, so that a request that needs no leader is answered.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Longer than a write takes on a healthy server.
+const WAIT_BEFORE_CHECK: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 struct Connection {
@@ -62,10 +73,11 @@ impl Departures {
             was_closed: false,
             _keep: keep,
         });
+        let connection = pin!(connection);
         tokio::select! {
             biased;
             _ = dropped => tracing::debug!("dropped the requests of a client that has left"),
-            () = connection => {}
+            () = until_write_is_abandoned(socket, connection) => {}
         }
     }
 
@@ -96,9 +108,35 @@ impl Departures {
             if node.is_interrupted() {
                 self.check();
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
+}
+
+/// Runs `connection` until it ends, or its client has left while a write waits.
+async fn until_write_is_abandoned(
+    socket: RawFd,
+    mut connection: Pin<&mut impl Future<Output = ()>>,
+) {
+    // It is set again only after it has fired, and not for each write.
+    let mut timer = pin!(sleep(WAIT_BEFORE_CHECK));
+    poll_fn(|cx| {
+        let (polled, waiting_since) = waiting::observe(|| connection.as_mut().poll(cx));
+        let (Poll::Pending, Some(since)) = (polled, waiting_since) else {
+            return polled;
+        };
+        loop {
+            ready!(timer.as_mut().poll(cx));
+            let now = Instant::now();
+            let first_check = since + WAIT_BEFORE_CHECK;
+            if now >= first_check && have_peers_closed(&[socket]) == [true] {
+                tracing::debug!("dropped the waiting write of a client that has left");
+                return Poll::Ready(());
+            }
+            timer.as_mut().reset(first_check.max(now + CHECK_INTERVAL));
+        }
+    })
+    .await;
 }
 
 #[cfg(test)]

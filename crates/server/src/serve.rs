@@ -237,12 +237,10 @@ impl Server {
                 stopping.clone(),
                 alive.clone(),
             );
+            let connection = departures.serve(socket, Box::pin(connection));
             match standing {
                 None => drop(runtime.spawn(connection)),
-                Some(standing) => {
-                    let connection = departures.serve(socket, Box::pin(connection));
-                    drop(runtime.spawn(until_dismissed(standing, connection)))
-                }
+                Some(standing) => drop(runtime.spawn(until_dismissed(standing, connection))),
             }
         }
         let Self {

@@ -40,7 +40,7 @@ pub use firn_redis::{chunk, maxmemory, message};
 pub use firn_store::access::Caller;
 pub use firn_store::{
     access, agreement, backend as store, backoff, budget, dedup, error, expiry, limits, range,
-    standing, txn,
+    standing, txn, waiting,
 };
 pub use service::{
     Consistency, Core, DEFAULT_NAMESPACE, INLINE_WRITE_BYTES, Parts, Service, durability_name,

@@ -10,7 +10,9 @@
 //! An entry expires some time after its slot's last use. A write that is not a command has no reply, and
 //! [its receipt](firn_replica::receipts) serves the same purpose.
 
-pub use firn_replica::request_id::{RequestId, RequestStatus, Slots};
+use tokio::runtime::Handle;
+
+pub use firn_replica::request_id::{OnCancel, RequestId, RequestStatus, Slots};
 
 /// The system namespace of cached replies.
 pub const REPLY_NAMESPACE: &str = "\u{1}answers";
@@ -22,3 +24,11 @@ pub const REPLY_TTL_MS: u64 = 600_000;
 pub const MAX_REPLY_BYTES: usize = 16 << 20;
 /// The detail of the unknown outcome of such a request.
 pub const REPLY_LOST: &str = "the request was applied, but its reply is lost";
+
+/// Settles the try of a cancelled request in the background, so that it is dropped if it still waits on another node.
+/// Nothing depends on the result.
+pub fn withdraw(settlement: impl Future<Output: Send> + Send + 'static) {
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn(settlement);
+    }
+}

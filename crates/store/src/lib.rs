@@ -20,8 +20,8 @@
 //! | `store` | [`Store`]: reads, writes, namespaces and stored users |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `backoff`, `limits`,
-//! `budget`, `pool`, `backpressure`, `dedup`, `access`, `expiry`, `range`, `permit`, `backend`, `watch`, `txn`,
-//! `agreement`, `standing`, `store`, `testing`.
+//! `budget`, `pool`, `backpressure`, `dedup`, `waiting`, `access`, `expiry`, `range`, `permit`, `backend`, `watch`,
+//! `txn`, `agreement`, `standing`, `store`, `testing`.
 #![deny(missing_docs)]
 
 pub mod access;
@@ -42,6 +42,7 @@ pub mod store;
 #[doc(hidden)]
 pub mod testing;
 pub mod txn;
+pub mod waiting;
 pub mod watch;
 
 pub use store::Store;

@@ -3,6 +3,7 @@
 //! Until a try is settled, its only possible error is [`Error::Unknown`]: a refusal of the settlement says nothing about
 //! the try. Callers limit the time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::formats;
@@ -11,26 +12,38 @@ use tokio::time::{sleep, timeout};
 use crate::command::Write;
 use crate::error::Error;
 use crate::node::writes::{Proposed, Source};
-use crate::node::{Inner, MAX_BACKOFF, MIN_BACKOFF};
+use crate::node::{Inner, Leader, MAX_BACKOFF, MIN_BACKOFF};
 use crate::outcome::Outcome;
 use crate::receipts::SETTLE_LIMIT;
-use crate::request_id::RequestId;
+use crate::request_id::{OnCancel, RequestId};
 
 impl Inner {
     /// Makes one try of a write, and settles it if necessary. A withdrawn try fails like one that found no leader.
-    pub(super) async fn try_write(&self, write: Write, source: Source) -> Proposed {
+    pub(super) async fn try_write(self: &Arc<Self>, write: Write, source: Source) -> Proposed {
         if write.has_id() || self.machine.format_version() < formats::RECEIPTS {
             return self.submit(vec![write], source).await;
         }
         let slot = self.writes.slots.take();
         let id = slot.request_id(|| self.node_env.env.entropy.next_u64());
         let sent_at = self.monotonic();
-        match self.submit(vec![write.with_id(Some(id))], source).await {
+        let guard = OnCancel::new(|| self.withdraw(id));
+        let result = self.submit(vec![write.with_id(Some(id))], source).await;
+        guard.disarm();
+        match result {
             Err(unknown @ Error::Unknown(_)) => {
                 let settled = Box::pin(self.settle(id, sent_at)).await;
                 settled.unwrap_or(Err(unknown))
             }
             known => known,
+        }
+    }
+
+    /// Has the leader drop a try that may still be in its queue. This node's own queue drops it anyway.
+    fn withdraw(self: &Arc<Self>, id: RequestId) {
+        if matches!(self.leader(), Leader::Other(_)) {
+            let inner = Arc::clone(self);
+            // In a request of its own, it goes to the head of that queue.
+            self.spawn(async move { inner.submit(vec![Write::settle(id)], Source::Delayed).await });
         }
     }
 

@@ -207,14 +207,21 @@ impl Inner {
         }
         self.writes.count.fetch_add(writes.len(), Ordering::AcqRel);
         let (answer, answered) = oneshot::channel();
-        self.writes.queue.push(PendingWrite {
+        let pending = PendingWrite {
             writes,
             bytes,
             source,
             queued_at: self.monotonic(),
             findings: None,
             answer,
-        });
+        };
+        if matches!(&pending.writes[..], [write] if write.is_settlement()) {
+            // It overtakes its try, for which nobody may be waiting.
+            self.writes.queue.items.lock().push_front(pending);
+            self.writes.queue.notify.notify_one();
+        } else {
+            self.writes.queue.push(pending);
+        }
         if self.is_closed.load(Ordering::Acquire) {
             // The node may have closed and drained the queue just before the push.
             self.fail_all(&|| Error::Closed);

@@ -200,13 +200,9 @@ async fn serve_stream(
         stream: Box::new(stream),
     };
     let connection = frontend.serve(client, counters);
-    if frontend.core().store().is_node() {
-        Arc::clone(&metrics.departures)
-            .serve(socket, connection)
-            .await;
-    } else {
-        connection.await;
-    }
+    Arc::clone(&metrics.departures)
+        .serve(socket, connection)
+        .await;
 }
 
 /// An accepted socket for a worker, with its connection slot and its shutdown guard.

@@ -12,7 +12,7 @@ use firn_replica::receipts::SETTLE_LIMIT;
 use firn_replica::shard::ShardId;
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::{Outcome, Write, formats};
-use firn_store::dedup::RequestId;
+use firn_store::dedup::{self, OnCancel, RequestId};
 use firn_store::error::{Error, Result};
 
 use crate::commit::Committer;
@@ -47,12 +47,12 @@ pub(crate) struct WithId<C> {
 
 impl<C: Wire> Wire for WithId<C> {
     fn put(&self, out: &mut Vec<u8>) {
-        self.id.put(out);
         self.call.put(out);
+        self.id.put(out);
     }
 
     fn get(r: &mut Reader<'_>) -> Option<Self> {
-        let (id, call) = Wire::get(r)?;
+        let (call, id) = Wire::get(r)?;
         Some(Self { id, call })
     }
 }
@@ -122,7 +122,12 @@ impl Committer {
             let id = slot.request_id(|| self.store.random());
             let this_try = WithId { id, call };
             let sent_at = now();
+            let guard = OnCancel::new(|| {
+                let rpc = Arc::clone(&self.rpc);
+                dedup::withdraw(async move { rpc.try_shard(shard, &SettleCall { id }).await });
+            });
             let result = self.rpc.call_shard(shard, &this_try).await;
+            guard.disarm();
             call = this_try.call;
             let unknown = match result {
                 Err(error) if error.code == Code::OutcomeUnknown => error,

@@ -2,6 +2,7 @@
 //! commit. A try that a fence refuses has written nothing, and is repeated with newer routes.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
 use firn_store::dedup::RequestId;
 use firn_store::error::{Error, Result, unacknowledged};
 use firn_store::store::write::Versions;
+use firn_store::waiting::as_write;
 use tokio::time::sleep;
 
 use crate::commit::Committer;
@@ -107,6 +109,10 @@ impl Committer {
     /// # Errors
     /// A write failure, or a failed condition with its index among the batch's conditions.
     pub async fn write_to_shards(self: &Arc<Self>, batch: Batch) -> Result<Versions> {
+        as_write(pin!(self.write_with_retries(batch))).await
+    }
+
+    async fn write_with_retries(self: &Arc<Self>, batch: Batch) -> Result<Versions> {
         let mut batch = Some(batch);
         let mut retry = Retry::new(&self.router);
         let mut try_number = 0;

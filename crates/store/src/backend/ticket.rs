@@ -1,9 +1,12 @@
 //! Handles to writes in flight.
 
+use std::pin::pin;
+
 use firn_engine::Commit;
 use tokio::sync::oneshot;
 
 use crate::error::{Result, unacknowledged};
+use crate::waiting::as_write;
 
 /// The outcome of a submitted write.
 #[derive(Debug)]
@@ -79,7 +82,9 @@ impl Ticket {
                 let commit = Ok(commit.map_err(|error| unacknowledged(Some(error)))?);
                 Ok(WriteOutcome { index: 0, commit })
             }
-            Self::Node(receiver) => receiver.await.unwrap_or_else(|_| Err(unacknowledged(None))),
+            Self::Node(receiver) => as_write(pin!(receiver))
+                .await
+                .unwrap_or_else(|_| Err(unacknowledged(None))),
         }
     }
 

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::marker::PhantomData;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Waker};
@@ -31,6 +32,7 @@ use crate::txn::job::{Finished, Job, JobOptions, JobStep, Member, Turn, Txn};
 use crate::txn::latch::Latches;
 use crate::txn::reservation::Reservations;
 use crate::txn::waiters::{KeyName, Waiters};
+use crate::waiting::as_write;
 
 /// The name of the task that wakes blocked jobs.
 pub const WAKEUP_TASK: &str = "blocked_client_wakeup";
@@ -240,6 +242,10 @@ impl Executor {
     /// Writes a batch. Under backpressure it waits for its turn. The batch is `None` afterwards only if the blocking
     /// pool lost the job that held it.
     pub async fn write(&self, batch: &mut Option<Batch>, mode: WriteMode) -> Result<Receipt> {
+        as_write(pin!(self.write_in_turn(batch, mode))).await
+    }
+
+    async fn write_in_turn(&self, batch: &mut Option<Batch>, mode: WriteMode) -> Result<Receipt> {
         let mut writer = self.backpressure.writer();
         if self.backpressure.is_on()
             && self.store.node().is_none()

@@ -243,7 +243,11 @@ impl Group {
                 if admitted.is_err() && is_past_deadline() {
                     return Err(gave_up(conflicts));
                 }
-                if admitted.is_err() || done.iter().any(|member| member.turn.is_some()) {
+                if admitted.is_err()
+                    || done
+                        .iter()
+                        .any(|member| member.turn.is_some() || member.is_abandoned())
+                {
                     self.upkeep = Upkeep::Allowed;
                     continue;
                 }

@@ -24,7 +24,7 @@ use firn_replica::receipts::SETTLE_LIMIT;
 use firn_store::Store;
 use firn_store::access::Caller;
 use firn_store::backend::Node;
-use firn_store::dedup::{self, RequestId, Slots};
+use firn_store::dedup::{self, OnCancel, RequestId, Slots};
 use firn_store::error::Error;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -201,7 +201,7 @@ impl Forwarder {
         &self,
         caller: &Caller,
         node: &dyn Node,
-        request: &CommandRequest,
+        request: &Arc<CommandRequest>,
         delivery: Delivery,
         unblock: &Unblock,
     ) -> Option<Tried> {
@@ -210,7 +210,10 @@ impl Forwarder {
             Some(_) => Some(self.remote_waits.try_acquire().ok()?),
             None => return None,
         };
-        let bytes = match call_leader(caller, node, request, delivery, unblock).await {
+        let guard = OnCancel::new(|| self.withdraw(caller, request, delivery));
+        let called = call_leader(caller, node, request, delivery, unblock).await;
+        guard.disarm();
+        let bytes = match called {
             Ok(bytes) => bytes?,
             Err(error) => return Some(Tried::Lost(error.into())),
         };
@@ -234,6 +237,22 @@ impl Forwarder {
                     Error::new(Code::OutcomeUnknown, "cannot decode the leader's reply");
                 Some(Tried::Ended(Err(unreadable.into())))
             }
+        }
+    }
+
+    /// Keeps the leader from applying a try whose client has left.
+    fn withdraw(&self, caller: &Caller, request: &Arc<CommandRequest>, delivery: Delivery) {
+        if let Some(id) = delivery.id
+            && request.commands.writes()
+        {
+            let redis = Arc::clone(&self.redis);
+            let caller = caller.clone();
+            let request = Arc::clone(request);
+            dedup::withdraw(async move {
+                redis
+                    .execute_here(&caller, &request, settlement_of(id), &Unblock::default())
+                    .await
+            });
         }
     }
 
@@ -273,15 +292,7 @@ impl Forwarder {
         id: RequestId,
         unblock: &Unblock,
     ) -> Result<CommandResponse, CommandError> {
-        let origin = Origin {
-            delivery: Some(Delivery {
-                id: Some(id),
-                is_retry: true,
-                ..Delivery::default()
-            }),
-            only_resolves: true,
-            ..Origin::default()
-        };
+        let origin = settlement_of(id);
         let began = self.store.clock().monotonic();
         let never_set = Unblock::default();
         loop {
@@ -366,6 +377,19 @@ impl Forwarder {
                       wrote nothing. Check the log of that node before you send it again";
         tracing::warn!("{detail}");
         Err(Error::new(Code::NoLeader, detail))
+    }
+}
+
+/// Makes a request only settle its try with this ID.
+fn settlement_of(id: RequestId) -> Origin {
+    Origin {
+        delivery: Some(Delivery {
+            id: Some(id),
+            is_retry: true,
+            ..Delivery::default()
+        }),
+        only_resolves: true,
+        ..Origin::default()
     }
 }
 

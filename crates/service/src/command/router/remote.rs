@@ -25,7 +25,7 @@ use firn_replica::wire_struct;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::access::Caller;
 use firn_store::backoff::Backoff;
-use firn_store::dedup::REPLY_LOST;
+use firn_store::dedup::{self, OnCancel, REPLY_LOST};
 use firn_store::error::{Error, Result};
 use tokio::time::sleep;
 
@@ -116,6 +116,18 @@ fn is_node_failure(error: &Error) -> bool {
 }
 
 impl CommandCall {
+    /// The call that settles the try with this delivery.
+    fn settlement(caller: &Caller, request: &CommandRequest, mut delivery: Delivery) -> Self {
+        delivery.is_retry = true;
+        Self {
+            request: wire::encode_request(caller, request, delivery).into(),
+            watched: Vec::new(),
+            only_resolves: true,
+            coordinates: false,
+            absent_at: Vec::new(),
+        }
+    }
+
     async fn run(self, command_router: &CommandRouter) -> AttemptResult {
         let Some((mut caller, Some(mut request), delivery)) =
             wire::decode_request(&command_router.store, &self.request)
@@ -289,12 +301,20 @@ impl CommandRouter {
         shard: ShardId,
         request: &CommandRequest,
         mut call: CommandCall,
-        mut delivery: Delivery,
+        delivery: Delivery,
     ) -> Sent {
         call.request = wire::encode_request(caller, request, delivery).into();
         let (error, sent_at) = loop {
             let sent_at = self.store.clock().monotonic();
+            let guard = OnCancel::new(|| {
+                if delivery.id.is_some() && !call.coordinates {
+                    let rpc = Arc::clone(&self.rpc);
+                    let call = CommandCall::settlement(caller, request, delivery);
+                    dedup::withdraw(async move { rpc.try_shard(shard, &call).await });
+                }
+            });
             let answer = self.send(shard, request, &call).await;
+            guard.disarm();
             self.forwarder.record_completed_scripts(request, &answer);
             match answer {
                 Ok(Some(response)) => return Sent::Answered(Ok(response)),
@@ -313,11 +333,7 @@ impl CommandRouter {
             return Sent::Answered(Err(error.into()));
         }
         if delivery.id.is_some() && !planted::is(Bug::RetryAtNewOwner) {
-            delivery.is_retry = true;
-            call.request = wire::encode_request(caller, request, delivery).into();
-            call.only_resolves = true;
-            call.watched.clear();
-            call.absent_at.clear();
+            let call = CommandCall::settlement(caller, request, delivery);
             match self.settle(shard, request, &call).await {
                 Ok(response) if is_withdrawal(&response) => {}
                 answer => return Sent::Answered(answer),

@@ -1,11 +1,13 @@
 //! The entry point of Redis commands. It chooses between this cluster and the shards.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use firn_redis::error::CommandError;
 use firn_redis::request::{CommandRequest, CommandResponse};
 use firn_redis::wait::Unblock;
+use firn_store::waiting::as_write;
 
 use crate::service::{Core, Service};
 
@@ -30,6 +32,19 @@ impl Service {
     /// # Errors
     /// As [`Service::call`].
     pub async fn execute(
+        &self,
+        request: &Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Result<CommandResponse, CommandError> {
+        let running = pin!(self.route_and_execute(request, unblock));
+        // The connection of a blocked client reads on, and ends the wait through `unblock`.
+        if request.may_wait() || !request.commands.writes() {
+            return running.await;
+        }
+        as_write(running).await
+    }
+
+    async fn route_and_execute(
         &self,
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
