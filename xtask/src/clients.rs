@@ -13,6 +13,30 @@ pub(crate) fn clients(args: &[&str]) -> Result {
     run("clients", script.env("CLIENTS_DIR", target("clients")))
 }
 
+/// Runs `tests/clients/failover.py`, with a new build unless `args` names a binary.
+pub(crate) fn failover(args: &[&str]) -> Result {
+    let mut script = Command::new(virtualenv("failover-python", &["redis==8.1.0"])?);
+    let libraries = target("failover-node");
+    let mut npm = Command::new("npm");
+    npm.args([
+        "install",
+        "--silent",
+        "--no-fund",
+        "--no-audit",
+        "ioredis@6.0.0",
+        "--prefix",
+    ]);
+    run("npm", npm.arg(&libraries))?;
+    script.arg("tests/clients/failover.py").args(args);
+    if args.is_empty() {
+        script.arg(build_firn()?);
+    }
+    run(
+        "failover",
+        script.env("NODE_PATH", libraries.join("node_modules")),
+    )
+}
+
 pub(crate) fn grpc() -> Result {
     let packages = ["grpcio", "grpcio-reflection", "grpcio-health-checking"];
     let mut script = Command::new(virtualenv("grpc-client", &packages)?);

@@ -99,6 +99,8 @@ Third-party clients (need python3 and a package registry):
   clients [BINARY]
                   Test Redis, HTTP and gRPC clients (also uses node, redis-tools and nginx; reports
                   what it skips)
+  failover [BINARY [KILLS]]
+                  Write with redis-py, ioredis and HTTP through 50 kills of the leader (needs node)
   redis-suites [--shards] [--short] [BINARY] [UNIT...]
                   Run Redis's own test suites (needs tclsh and redis-server). --shards compares two
                   shards, between which ranges move, with one cluster
@@ -178,6 +180,7 @@ fn main() -> ExitCode {
         Some("sanitize") => long::sanitize(&words),
         Some("clients") => clients::clients(&words),
         Some("client-examples") => client_examples::run_all(&words),
+        Some("failover") => clients::failover(&words),
         Some("grpc-client") => clients::grpc(),
         Some("http-fuzz") => clients::http_fuzz(&words),
         Some("kubernetes") => deployment::kubernetes(&words),
