@@ -24,7 +24,7 @@ use crate::backend::Backend;
 use crate::backend::batch::Batch;
 use crate::backend::write::{PendingCommit, Receipt, WriteMode};
 use crate::backpressure::{Backpressure, is_overload};
-use crate::error::Result;
+use crate::error::{Result, unacknowledged};
 use crate::pool::Pool;
 use crate::txn::group::Group;
 pub use crate::txn::group::is_caused_by_content;
@@ -124,7 +124,11 @@ impl<J> std::fmt::Debug for Running<'_, J> {
 impl<J: Job> Running<'_, J> {
     /// Waits for the job. Without a receipt it has no result, and has written nothing. Safe to cancel.
     pub async fn finished(&mut self) -> Result<(Box<J>, Option<Receipt>)> {
-        let lost = || self.executor.pool.lost_job();
+        let lost = || match self.executor.pool.lost_job() {
+            // Its group may have run on a thread that has stopped, with the writes on their way.
+            error if error.code == Code::ShuttingDown => unacknowledged(None),
+            error => error,
+        };
         let (job, receipt) = (&mut self.result).await.map_err(|_| lost())??;
         let job: Box<dyn Any> = job;
         Ok((job.downcast().map_err(|_| lost())?, receipt))
