@@ -22,7 +22,7 @@ const MULTI: &[u8] = b"multi";
 const EXEC: &[u8] = b"exec";
 
 /// The format version from which all nodes know those markers.
-pub const PIPELINED_TRANSACTIONS: u16 = firn_engine::formats::NEWEST;
+pub const PIPELINED_TRANSACTIONS: u16 = firn_engine::formats::RECEIPTS;
 
 /// Whether a row is such a marker.
 pub(crate) fn is_marker(row: u16) -> bool {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_engine::{Commit, Durability, SeqNo};
+use firn_engine::{Commit, Durability};
 use firn_replica::Outcome;
 use firn_replica::planted::{
     Bug, {self},
@@ -15,7 +15,6 @@ use firn_replica::planted::{
 use firn_replica::shard::{Blocker, ShardId};
 use firn_store::backend::batch::Batch;
 use firn_store::backend::commit_of;
-use firn_store::backend::ticket::{Ticket, WriteOutcome};
 use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
 use firn_store::dedup::RequestId;
 use firn_store::error::{Error, Result, unacknowledged};
@@ -80,25 +79,6 @@ impl Proposal for WriteCall {
 }
 
 impl Committer {
-    /// Starts [`Committer::write_to_shards`] in the background. The ticket's versions are meaningful only if one shard
-    /// writes the batch.
-    pub fn submit_to_shards(self: &Arc<Self>, batch: Batch) -> Ticket {
-        let committer = Arc::clone(self);
-        Ticket::spawn(async move {
-            let commit = match committer.write_to_shards(batch).await? {
-                Versions::Consecutive(commit) => commit,
-                Versions::ByOperation(_) => Commit {
-                    first: SeqNo::ZERO,
-                    last: SeqNo::ZERO,
-                },
-            };
-            Ok(WriteOutcome {
-                index: 0,
-                commit: Ok(commit),
-            })
-        })
-    }
-
     /// Whether this shard owns the keys of a batch and none is locked, so that it can be written as without shards.
     pub fn passes_fence(&self, batch: &mut Batch) -> bool {
         matches!(self.blocker_of(batch), Ok(None))
@@ -146,7 +126,7 @@ impl Committer {
         let committer = Arc::clone(self);
         tokio::spawn(async move {
             sleep(Duration::from_millis(30)).await;
-            committer.submit_to_shards(batch).acked().await
+            committer.write_to_shards(batch).await
         });
     }
 

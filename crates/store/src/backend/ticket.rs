@@ -51,12 +51,6 @@ impl Ticket {
         }
     }
 
-    /// Whether a transaction that starts now sees the write, and is ordered after it.
-    #[inline]
-    pub fn is_visible(&self) -> bool {
-        matches!(self, Self::Local(_))
-    }
-
     /// Whether the write is already acknowledged.
     #[inline]
     pub fn is_acked(&self) -> bool {
