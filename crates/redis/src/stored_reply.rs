@@ -6,8 +6,8 @@
 //! 255 | answer            its last reply is missing: the version of the request's last write
 //! ```
 //!
-//! That version is not known before the commit. But the answer is the next operation of the batch, so its own version is
-//! one higher. Earlier releases take the third form for the first.
+//! That version is not known before the commit. But the answer is the next operation of the batch, so its own version
+//! is one higher. Earlier releases take the third form for the first.
 
 use firn_store::dedup::MAX_REPLY_BYTES;
 

@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! 1. **A try that follows its settlement, or a later use of its slot, has no effect.** So a settlement can be repeated.
+//! 1. **A try that follows its settlement, or a later use of its slot, has no effect.** So settling can be repeated.
 //! 2. **Receipts are a part of the replicated state.** They change only when an entry is applied. Each flush stores
 //!    them in the manifest with its log position, so a restart and a snapshot yield the same ones. They are no keys:
 //!    they take no versions and no disk reads, and a full disk does not keep a write from being settled.

@@ -1,7 +1,7 @@
 //! IDs by which a sender can learn what became of a request.
 //!
-//! An ID is a *slot* of the sender, and the number of the slot's use. A sender reuses a slot once it no longer waits for
-//! the request. So a receiver keeps one record for each slot, and drops a request whose slot has a later number. A
+//! An ID is a *slot* of the sender, and the number of the slot's use. A sender reuses a slot once it no longer waits
+//! for the request. So a receiver keeps one record for each slot, and drops a request whose slot has a later number. A
 //! restarted process has new slots.
 
 use std::cmp::Ordering;

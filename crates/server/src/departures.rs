@@ -1,7 +1,7 @@
 //! Drops the requests of clients that have left.
 //!
-//! A server may hold a request for longer than its client waits. The client has then closed the connection, and may have
-//! written a newer value. The old request must not follow it.
+//! A server may hold a request for longer than its client waits. The client has then closed the connection, and may
+//! have written a newer value. The old request must not follow it.
 //!
 //! A connection does not read while its request is running. So its socket is checked in two cases:
 //!

@@ -1,8 +1,8 @@
 //! Deduplication: forwarded commands are applied once, even if their reply is lost.
 //!
-//! Each try has an [ID](RequestId). The leader stores the reply under the key of the ID's slot in a system namespace, in
-//! the same batch as the writes. It first checks that the slot holds neither this number nor a later one, and writes on
-//! the condition that the slot is unchanged.
+//! Each try has an [ID](RequestId). The leader stores the reply under the key of the ID's slot in a system namespace,
+//! in the same batch as the writes. It first checks that the slot holds neither this number nor a later one, and writes
+//! on the condition that the slot is unchanged.
 //!
 //! A sender that gets no reply *settles* the try, with a transaction that uses only the slot. That either finds the
 //! reply, or fills the slot, so that the try can no longer be applied. Only then may the sender try again, or refuse.

@@ -3,8 +3,8 @@
 //! **There is one way to cancel a request: drop its future.** That ends every wait and retry loop in it. A queue that
 //! holds work for it skips that work, and a try that another node has is [withdrawn](crate::dedup).
 //!
-//! A connection does not read while its request runs, so it must be told when to look at its socket. Each entry point of
-//! writes is wrapped in [`as_write`], which covers every wait below it.
+//! A connection does not read while its request runs, so it must be told when to look at its socket. Each entry point
+//! of writes is wrapped in [`as_write`], which covers every wait below it.
 
 use std::cell::Cell;
 use std::future::poll_fn;

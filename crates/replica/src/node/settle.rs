@@ -1,7 +1,7 @@
 //! Learns the outcome of a write whose response is lost, from the cluster's [receipts](crate::receipts).
 //!
-//! Until a try is settled, its only possible error is [`Error::Unknown`]: a refusal of the settlement says nothing about
-//! the try. Callers limit the time.
+//! Until a try is settled, its only possible error is [`Error::Unknown`]: a refusal of the settlement says nothing
+//! about the try. Callers limit the time.
 
 use std::sync::Arc;
 use std::time::Duration;

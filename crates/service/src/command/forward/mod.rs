@@ -406,8 +406,8 @@ async fn call_leader(
     delivery: Delivery,
     unblock: &Unblock,
 ) -> firn_replica::Result<Option<Bytes>> {
-    // Scripts, large commands and requests in the same attempt can take any time. A blocking command cannot, because the
-    // leader limits its wait.
+    // Scripts, large commands and requests in the same attempt can take any time. A blocking command cannot, because
+    // the leader limits its wait.
     let may_be_slow = !request.may_wait();
     let message = wire::encode_request(caller, request, delivery);
     let mut call = node.forward(message.into(), may_be_slow);
