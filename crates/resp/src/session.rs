@@ -51,8 +51,6 @@ use crate::parse::{Args, peek_get_keys};
 use crate::queue::{Executed, Queue};
 use crate::relay::Answers;
 use crate::request::Request;
-use crate::session::joining::Route;
-use crate::session::refusals::Refused;
 use crate::shared::Shared;
 use crate::stats::ThreadCounters;
 use crate::tracking::options::TrackingOptions;
@@ -154,6 +152,29 @@ pub struct CurrentCommand {
     pub blocked: Option<Blocked>,
     /// What the command's last wait has found out.
     pub(crate) wait_result: Option<WaitResult>,
+}
+
+/// Where the current command gets its reply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Route {
+    /// It has written it.
+    #[default]
+    Here,
+    /// It has run, and its reply follows from the outcome of the plain batch.
+    Plain,
+    /// It runs later, as a part of the request.
+    Deferred,
+}
+
+/// The refused commands on which later ones depend.
+#[derive(Debug, Default)]
+pub(crate) struct Refused {
+    /// Until a `SELECT` succeeds.
+    select: bool,
+    /// Until `EXEC` or `DISCARD`.
+    multi: bool,
+    /// Until the keys would have been unwatched.
+    pub(crate) watch: bool,
 }
 
 /// The state of `MULTI` and `EXEC`.

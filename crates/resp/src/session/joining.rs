@@ -6,7 +6,7 @@ use firn_service::redis::multi::PIPELINED_TRANSACTIONS;
 use firn_service::redis::spec::ExecMode;
 
 use super::nodes::is_publish;
-use super::{ReplyMode, Session, runs_in_multi};
+use super::{ReplyMode, Route, Session, runs_in_multi};
 use crate::command::{Command, CommandHandler};
 use crate::long_reads::LONG_READ_BYTES;
 use crate::parse::Args;
@@ -16,18 +16,6 @@ use crate::request;
 const MAX_NODE_BATCH_BYTES: usize = 2 * LONG_READ_BYTES;
 /// The flags of notifications that say nothing about the events of a command.
 const NOT_FROM_COMMANDS: u32 = notify::KEYSPACE | notify::KEYEVENT | notify::EXPIRED;
-
-/// Where the current command gets its reply.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Route {
-    /// It has written it.
-    #[default]
-    Here,
-    /// It has run, and its reply follows from the outcome of the plain batch.
-    Plain,
-    /// It runs later, as a part of the request.
-    Deferred,
-}
 
 impl Session {
     /// Whether `CLIENT REPLY` suppresses the reply of the current command.

@@ -13,20 +13,9 @@
 use firn_api::code::Code;
 use firn_service::redis::args::integer;
 
-use super::{CommandError, CommandResult, Session, command_error};
+use super::{CommandError, CommandResult, Refused, Session, command_error};
 use crate::command::{Command, CommandHandler};
 use crate::parse::Args;
-
-/// The refused commands on which later ones depend.
-#[derive(Debug, Default)]
-pub(crate) struct Refused {
-    /// Until a `SELECT` succeeds.
-    select: bool,
-    /// Until `EXEC` or `DISCARD`.
-    multi: bool,
-    /// Until the keys would have been unwatched.
-    pub(crate) watch: bool,
-}
 
 impl Refused {
     /// Whether commands must be checked with [`Session::require_requested_state`].

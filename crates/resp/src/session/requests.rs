@@ -1,7 +1,7 @@
 //! Submits the connection's [request](crate::request), and applies its result to the connection's state.
 //!
-//! A blocking command, and an `EXEC` that cannot be a step of a pipeline, is a *call*: a request of its own. Its handler
-//! starts the call and returns [`Suspension::Request`]. It runs again when the result is there, and replies from it.
+//! A blocking command, and an `EXEC` that cannot be a step of a pipeline, is a *call*: a request of its own. Its
+//! handler starts the call and returns [`Suspension::Request`]. It runs again with the result, and replies from it.
 
 use std::sync::Arc;
 
