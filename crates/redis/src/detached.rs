@@ -6,6 +6,7 @@ use firn_engine::{Commit, SeqNo};
 use firn_store::access::Caller;
 use firn_store::backend::batch::Batch;
 use firn_store::backend::write::Receipt;
+use firn_store::store::overdue::ReadTime;
 use firn_store::txn::job::{Job as _, JobStep, Txn};
 
 use crate::context::shard_reads::ShardReads;
@@ -120,6 +121,8 @@ impl Redis {
             let mut job = Box::new(job);
             job.context.txn.shard_reads = Some(Arc::clone(&reads));
             job.context.txn.instant.seed = Some(coordinated.seed);
+            // The owners have waited for overdue keys. A key that expires after its fetch fails the validation.
+            job.read_time = Some(ReadTime::EXEMPT);
             if is_slow {
                 job.is_too_slow = true;
                 job.context.scripts.supervisor = Some(Arc::clone(&supervisor));

@@ -182,3 +182,14 @@ async fn each_reply_beside_a_shard_that_is_down_is_true() {
         assert_eq!(exists, reply == ok(), "{key}: {reply:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_expires_during_a_transaction_over_shards_costs_no_reply() {
+    let store = Store::split_at_m([1, 1]).await;
+    let mut client = store.resp(0).await;
+    for round in 1..=120 {
+        client.line(&format!("SET a v PX {}", 1 + round / 4)).await;
+        client.pipeline(&["MULTI", "GET a", "INCR z", "PING"]).await;
+        assert_eq!(client.line("EXEC").await.items()[1].int(), round);
+    }
+}
