@@ -196,6 +196,19 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
     steps.run("sim --shards", || {
         sim(&["--from", &from, "--seeds", &seeds, "--shards"])
     });
+    steps.run("sim --pipelines", || {
+        sim(&["--from", &from, "--seeds", &seeds, "--pipelines"])
+    });
+    steps.run("sim --pipelines --shards", || {
+        sim(&[
+            "--from",
+            &from,
+            "--seeds",
+            &seeds,
+            "--pipelines",
+            "--shards",
+        ])
+    });
     steps.run("sim --planted", || sim(&["--planted"]));
     steps.run("loom", || loom(&[]));
     steps.run("fuzz", || {

@@ -102,6 +102,8 @@ pub struct Settings {
     pub comparison_interval: Duration,
     /// Bytes per second that such a comparison reads.
     pub comparison_rate: u64,
+    /// The limits on requests.
+    pub limits: Limits,
 }
 
 impl Default for Settings {
@@ -125,6 +127,7 @@ impl Default for Settings {
             changefeed_bytes: 0,
             comparison_interval: Duration::ZERO,
             comparison_rate: 32 << 10,
+            limits: Limits::default(),
         }
     }
 }
@@ -425,7 +428,7 @@ impl Cluster {
             clock: clock.clone(),
             fs: Arc::new(fault.clone()),
             exec: Arc::clone(&node_env.env.exec),
-            limits: Limits::default(),
+            limits: self.settings.limits.clone(),
             durability: Durability::Sync,
             write_delay: Duration::from_secs(1),
             checkpoint_dir: "/checkpoints".into(),

@@ -15,6 +15,7 @@
 //!          ├── leases ── transactions over keys and fields that expire meanwhile
 //!          └── hot_keys, queues ── the transaction executor: groups, pipelines, scripts, blocking pops
 //!  shards ── several clusters as one sharded store, with the same faults and most of the same workloads
+//!  pipelines ── Redis pipelines as bytes, on one cluster or on shards, and the judge of their replies
 //! ```
 //!
 //! A run depends only on its seed: [`swarm::Report::trace`] is the same in every rerun on any machine. `cargo xtask sim
@@ -28,7 +29,8 @@
 //! `leases`, `read_sets`, `locks`, `history`, `client`, `corruption`, `recovery_checks`, `progress`, `swarm`,
 //! `shards::committed`, `shards::network`, `shards::store`, `shards::requests`, `shards::maps`, `shards::accounts`,
 //! `shards::renames`, `shards::cuts`, `shards::transactions`, `shards::watches`, `shards::workload`,
-//! `shards::operator`, `shards::swarm`, `runtime`, `main`.
+//! `shards::operator`, `shards::swarm`, `pipelines::wire`, `pipelines::model`, `pipelines::generator`,
+//! `pipelines::judge`, `pipelines::clients`, `pipelines::swarm`, `runtime`, `main`.
 
 #![deny(missing_docs)]
 #![allow(
@@ -54,6 +56,7 @@ pub mod lincheck;
 pub mod locks;
 pub mod net;
 pub mod phantoms;
+pub mod pipelines;
 pub mod progress;
 pub mod queues;
 pub mod read_sets;

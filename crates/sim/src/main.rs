@@ -18,7 +18,8 @@ use std::time::{Duration, Instant};
 
 use firn_replica::planted::Bug;
 use firn_sim::history::Counts;
-use firn_sim::runtime::{run_plan, run_shard_plan};
+use firn_sim::pipelines::swarm::PipelinePlan;
+use firn_sim::runtime::{run_pipeline_plan, run_plan, run_shard_plan};
 use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::{Fault, Plan, Report};
 
@@ -30,6 +31,7 @@ cargo xtask sim [FLAGS]     Simulate one cluster per seed, inject faults and che
   --seed S         Single seed to run, with its event log
   --nodes N        Cluster size, 1 to 9, or mix: 3 for even seeds, 5 for odd (default mix)
   --shards         Simulate a store of two or three shards, each of 1 or 3 nodes unless --nodes is given
+  --pipelines      Send Redis pipelines as bytes, instead of the other workloads
   --minutes M      Time limit, regardless of --seeds
   --jobs J         Number of threads (default 1)
   --only A,B       Faults to inject, excluding all others
@@ -55,6 +57,7 @@ struct Args {
     regressions: Option<String>,
     keeps_going: bool,
     is_sharded: bool,
+    has_pipelines: bool,
     bug: Option<Bug>,
 }
 
@@ -92,6 +95,7 @@ fn faults(text: &str) -> Result<BTreeSet<Fault>, String> {
             .into_iter()
             .chain(Fault::PARTIAL)
             .chain(Fault::SHARDED)
+            .chain(Fault::OF_PIPELINES)
     };
     let find = |name: &str| {
         let known = all().find(|fault| fault.name() == name);
@@ -117,6 +121,7 @@ impl Args {
             regressions: None,
             keeps_going: false,
             is_sharded: false,
+            has_pipelines: false,
             bug: None,
         };
         let mut args = std::env::args().skip(1);
@@ -147,6 +152,7 @@ impl Args {
                 "--regressions" => parsed.regressions = Some(value()?),
                 "--keep-going" => parsed.keeps_going = true,
                 "--shards" => parsed.is_sharded = true,
+                "--pipelines" => parsed.has_pipelines = true,
                 "--bug" => parsed.bug = Some(bug(&value()?)?),
                 "--help" | "-h" => return Err(HELP.into()),
                 _ => return Err(format!("unknown flag {flag}\n\n{HELP}")),
@@ -179,6 +185,9 @@ impl Args {
     fn run_seed(&self, seed: u64, layout: Layout) -> (String, Report) {
         #[cfg(feature = "planted-bugs")]
         firn_replica::planted::plant(self.bug);
+        if self.has_pipelines {
+            return self.run_pipelines(seed, layout);
+        }
         match layout {
             Layout::Cluster(nodes) => {
                 let mut plan = Plan::new(seed, nodes);
@@ -196,6 +205,19 @@ impl Args {
                 (description, run_shard_plan(plan))
             }
         }
+    }
+
+    fn run_pipelines(&self, seed: u64, layout: Layout) -> (String, Report) {
+        let mut plan = match layout {
+            Layout::Cluster(nodes) => PipelinePlan::new(seed, nodes),
+            Layout::Shards => PipelinePlan::sharded(seed),
+        };
+        if let Some(nodes) = self.nodes {
+            plan.store.nodes.fill(nodes);
+        }
+        let faults = self.select_faults(&mut plan.store.faults);
+        let description = format!("pipelines on {:?} nodes, faults {faults}", plan.store.nodes);
+        (description, run_pipeline_plan(plan))
     }
 
     /// Returns the seeds to run.
@@ -230,6 +252,9 @@ impl Args {
             (Layout::Shards, Some(nodes)) => format!(" --shards --nodes {nodes}"),
             (Layout::Shards, None) => " --shards".into(),
         };
+        if self.has_pipelines {
+            command += " --pipelines";
+        }
         if let Some(bug) = self.bug {
             command += &format!(" --bug {bug:?}");
         }
@@ -310,7 +335,7 @@ impl Summary {
                 .events
                 .iter()
                 .map(|(event, count)| format!("{event} {count}"));
-            println!("shards: {}", Vec::from_iter(events).join(", "));
+            println!("events: {}", Vec::from_iter(events).join(", "));
         }
     }
 }

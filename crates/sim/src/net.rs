@@ -23,7 +23,7 @@ use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError}
 use firn_replica::types::{Entry, Payload};
 use firn_replica::{LogId, Node, NodeId, formats};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::invariants::InvariantChecker;
@@ -83,6 +83,8 @@ struct State {
     /// Addresses learned outside the membership, as `(observer, node, address)`.
     discovered: BTreeSet<(NodeId, NodeId, String)>,
     network_faults: NetworkFaults,
+    /// Ends the unanswered calls to each node.
+    resets: BTreeMap<NodeId, Arc<Notify>>,
     /// The time that every message takes, before any random delay.
     latency: Duration,
     /// The arrival time of the last message per link and class, used to keep messages in order.
@@ -130,6 +132,7 @@ impl Net {
             moved: BTreeMap::new(),
             discovered: BTreeSet::new(),
             network_faults: HEALTHY,
+            resets: BTreeMap::new(),
             latency: Duration::ZERO,
             last: BTreeMap::new(),
             trace: 0,
@@ -173,6 +176,29 @@ impl Net {
     /// Unblocks messages from `from` to `to`.
     pub fn unblock(&self, from: NodeId, to: NodeId) {
         self.0.lock().cut.remove(&(from, to));
+    }
+
+    /// Breaks the connections to a node. Their unanswered calls fail, whether or not the node gets them.
+    pub fn reset(&self, id: NodeId) {
+        if let Some(reset) = self.0.lock().resets.get(&id) {
+            reset.notify_waiters();
+        }
+    }
+
+    /// Waits for the response of a call to a node, or for the next [reset](Self::reset).
+    pub(crate) fn unless_reset(
+        &self,
+        to: NodeId,
+        response: impl Future<Output = Result<Bytes, TransportError>> + Send + 'static,
+    ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        let reset = Arc::clone(self.0.lock().resets.entry(to).or_default()).notified_owned();
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = reset => Err(TransportError::Lost("the connection was reset".into())),
+                response = response => response,
+            }
+        })
     }
 
     /// Unblocks all links.
@@ -441,7 +467,7 @@ impl Transport for Link {
                 Arc::clone(&self.invariant_checker),
             ));
         }
-        Box::pin(async move {
+        self.net.unless_reset(to.id, async move {
             match timeout(time_limit, outcome).await {
                 Ok(Ok(answer)) => Ok(answer),
                 Ok(Err(_)) => {

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
+use crate::pipelines::swarm::{self as pipelines, PipelinePlan};
 use crate::shards::swarm::{self as sharded, ShardPlan};
 use crate::swarm::{Plan, Report, run};
 
@@ -58,6 +59,11 @@ pub fn run_plan(plan: Plan) -> Report {
 /// Like [`run_plan`], for a sharded store.
 pub fn run_shard_plan(plan: ShardPlan) -> Report {
     report_of(sharded::run(plan))
+}
+
+/// Like [`run_plan`], for Redis pipelines.
+pub fn run_pipeline_plan(plan: PipelinePlan) -> Report {
+    report_of(pipelines::run(plan))
 }
 
 fn report_of(run: impl Future<Output = Report>) -> Report {

@@ -113,9 +113,18 @@ pub enum Fault {
     AfterStep,
     /// At the end of the fault phase, a coordinator is paused until its transaction's deadline has passed.
     LongPause,
+    /// The connections to the leader break, and their calls get no response.
+    Reset,
+    /// A majority is killed. In a sharded store, that shard is down.
+    LostQuorum,
+    /// The clients exceed a rate limit.
+    RateLimit,
 }
 
 impl Fault {
+    /// The faults that only runs of pipelines choose.
+    pub const OF_PIPELINES: [Self; 3] = [Self::Reset, Self::LostQuorum, Self::RateLimit];
+
     /// The faults that need several shards.
     pub const SHARDED: [Self; 6] = [
         Self::ShardPartition,
@@ -295,7 +304,7 @@ pub struct Report {
     pub terms: u64,
     /// Simulated duration of the run.
     pub simulated: Duration,
-    /// In a sharded store, how often each step was applied and each kind of check was made.
+    /// How often each step of a shard was applied, each kind of check was made, and a pipeline ended in each way.
     pub events: BTreeMap<&'static str, u64>,
 }
 
@@ -589,6 +598,8 @@ impl Run {
                 let machine = &self.cluster.machines[&any];
                 machine.work_ms.store(slow, Ordering::Relaxed);
             }
+            Fault::Reset => self.cluster.net.reset(self.cluster.leader().unwrap_or(any)),
+            Fault::LostQuorum => self.kill_majority()?,
             Fault::Rot => return Ok(self.flip_random_bit(any)),
             Fault::ReadError | Fault::SyncError | Fault::WriteError => {
                 return Ok(self.disk_error(fault, any));
@@ -598,6 +609,7 @@ impl Run {
             // These are configured at the start or when a machine is added, or are injected after healing.
             Fault::ClockRate
             | Fault::Leases
+            | Fault::RateLimit
             | Fault::ShortLog
             | Fault::SlowDisk
             | Fault::SlowDisks
@@ -711,6 +723,21 @@ impl Run {
         let is_healthy = !self.lost.contains(&id) && !self.full.contains_key(&id);
         if is_healthy && self.rng.one_in(12) {
             self.cluster.verify(id)?;
+        }
+        Ok(())
+    }
+
+    fn kill_majority(&mut self) -> Result<(), String> {
+        let mut ids = self.ids();
+        self.rng.shuffle(&mut ids);
+        ids.truncate(ids.len() / 2 + 1);
+        ids.into_iter().try_for_each(|id| self.crash(id, None))
+    }
+
+    /// Starts the nodes that are down.
+    pub(crate) async fn start_all(&mut self) -> Result<(), String> {
+        for id in self.ids() {
+            self.start(id).await?;
         }
         Ok(())
     }

@@ -228,6 +228,7 @@ impl ShardTransport for ShardLink {
                 sleep(Duration::from_millis(1)).await;
                 return Err(TransportError::Unreachable("connection refused".into()));
             };
+            let target_net = Arc::clone(&net.clusters[target.cluster]);
             let delivery = tokio::spawn(net.deliver(from, target, request));
             let reply = timeout(time_limit, async {
                 match delivery.await {
@@ -235,7 +236,8 @@ impl ShardTransport for ShardLink {
                     _ => pending().await,
                 }
             });
-            reply.await.unwrap_or(Err(TransportError::Timeout))
+            let reply = async { reply.await.unwrap_or(Err(TransportError::Timeout)) };
+            target_net.unless_reset(to.node, reply).await
         });
         Box::pin(async move {
             match call.await {

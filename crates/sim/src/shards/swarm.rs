@@ -171,15 +171,26 @@ impl ShardPlan {
 
 /// Runs a plan, in a runtime whose time is paused.
 pub async fn run(plan: ShardPlan) -> Report {
+    run_store(&plan.store, async |store, report| {
+        phases(&plan, store, report).await
+    })
+    .await
+}
+
+/// Starts a store, runs `phases` on it, and completes their report.
+pub(crate) async fn run_store(
+    plan: &StorePlan,
+    phases: impl AsyncFnOnce(&mut Store, &mut Report) -> Result<(), String>,
+) -> Report {
     let (begin, mut report) = (Instant::now(), Report::default());
-    let mut store = match Store::start(&plan.store).await {
+    let mut store = match Store::start(plan).await {
         Ok(store) => store,
         Err(violation) => {
             report.violations.push(violation);
             return report;
         }
     };
-    let result = phases(&plan, &mut store, &mut report).await;
+    let result = phases(&mut store, &mut report).await;
     report.violations = store.violations();
     report.violations.extend(result.err());
     report.events.extend(store.access.committed.step_counts());
@@ -204,7 +215,14 @@ async fn phases(plan: &ShardPlan, store: &mut Store, report: &mut Report) -> Res
     }
     let moved = (&plan.workload, workload.started);
     let operator = Operator::start(&access, plan.operator, moved, seed);
-    fault_phase(plan, store, report).await?;
+    fault_phase(
+        &plan.store.faults,
+        plan.length,
+        plan.pause_ms,
+        store,
+        report,
+    )
+    .await?;
     operator.wind_down();
     if plan.store.faults.contains(&Fault::LongPause) && long_pause(store, &workload).await? {
         *report.happened.entry(Fault::LongPause).or_default() += 1;
@@ -291,13 +309,15 @@ async fn spread(store: &mut Store, workload: &WorkloadPlan) -> Result<(), String
 }
 
 /// Injects faults until the fault phase ends or a violation is found.
-async fn fault_phase(
-    plan: &ShardPlan,
+pub(crate) async fn fault_phase(
+    faults: &BTreeSet<Fault>,
+    length: Duration,
+    pause_ms: u64,
     store: &mut Store,
     report: &mut Report,
 ) -> Result<(), String> {
-    let end = Instant::now() + plan.length;
-    let faults = plan.store.faults.iter().copied();
+    let end = Instant::now() + length;
+    let faults = faults.iter().copied();
     let (between, within): (Vec<_>, Vec<_>) = faults.partition(|f| Fault::SHARDED.contains(f));
     while Instant::now() < end && store.violations().is_empty() {
         let is_between = within.is_empty() || store.rng.chance(0.1 * between.len() as f64);
@@ -307,7 +327,7 @@ async fn fault_phase(
         {
             *report.happened.entry(fault).or_default() += 1;
         }
-        sleep(Duration::from_millis(store.rng.between(1, plan.pause_ms))).await;
+        sleep(Duration::from_millis(store.rng.between(1, pause_ms))).await;
         if store.rng.one_in(3) {
             store.access.net.unblock_all();
         }

@@ -9,6 +9,7 @@ mod format_versions;
 mod log;
 mod moved;
 mod peer_repair;
+mod pipelines;
 mod routing;
 mod scenarios;
 mod seeds;

@@ -1,0 +1,56 @@
+//! Seeded runs of Redis pipelines.
+
+use firn_sim::history::Counts;
+use firn_sim::pipelines::swarm::PipelinePlan;
+use firn_sim::runtime::run_pipeline_plan;
+use firn_sim::swarm::Report;
+
+fn run_checked(plan: PipelinePlan) -> Report {
+    let seed = plan.store.seed;
+    let layout = match plan.store.nodes[..] {
+        [nodes] => format!("--nodes {nodes}"),
+        _ => "--shards".into(),
+    };
+    let report = run_pipeline_plan(plan);
+    assert!(
+        report.violations.is_empty() && report.undecided == 0,
+        "{report:#?}\nagain: cargo xtask sim --pipelines --seed {seed} {layout}"
+    );
+    report
+}
+
+/// Also checks that the runs reach every kind of outcome.
+fn run_all(plans: impl Iterator<Item = PipelinePlan>) {
+    let mut counts = Counts::default();
+    let mut brief_outages = 0;
+    for report in plans.map(run_checked) {
+        counts += report.counts;
+        brief_outages += report.events.get("brief outages").unwrap_or(&0);
+    }
+    let reached = [
+        counts.writes,
+        counts.reads,
+        counts.refused,
+        counts.unknown,
+        brief_outages,
+    ];
+    assert!(!reached.contains(&0), "{reached:?}");
+}
+
+#[test]
+fn a_seed_repeats_exactly() {
+    let plan = PipelinePlan::sharded(0);
+    assert_eq!(run_checked(plan.clone()), run_checked(plan));
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn the_replies_of_a_cluster_are_true() {
+    run_all((0..12).map(|seed| PipelinePlan::new(seed, [3, 5][seed as usize % 2])));
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn the_replies_of_shards_are_true() {
+    run_all((0..12).map(PipelinePlan::sharded));
+}
