@@ -279,13 +279,8 @@ async fn a_script_whose_client_has_left_is_not_repeated() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     client.line("SET key changed").await;
     leaving.close_sending_side().await;
-    assert!(
-        leaving
-            .reply()
-            .await
-            .error()
-            .contains("its client has closed")
-    );
+    // A second run could have been committing, so no error would be true. The time limit would have given one.
+    assert_eq!(leaving.next().await, None);
     assert_eq!(client.line("SET key again").await, ok());
     assert_eq!(client.line("GET key").await, bulk("again"));
     assert_eq!(client.line("EXISTS done").await.int(), 0);
