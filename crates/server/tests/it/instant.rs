@@ -362,7 +362,7 @@ async fn a_field_expires_late_on_a_full_disk() {
     disk.add_rule(Rule::new(Fault::NoSpace).on(OpKind::Create));
     let db = server.service.store().engine().clone();
     assert!(db.flush().is_err());
-    assert!(db.stats().disk_full);
+    firn_testkit::wait::eventually("a full disk", async || db.stats().disk_full).await;
     clock.advance(10);
     assert_eq!(client.line("HGET h f").await, bulk("v"));
     assert_eq!(client.line("HGETALL h").await.items().len(), 4);
