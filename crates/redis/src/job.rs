@@ -31,6 +31,7 @@ use crate::error::{CommandError, CommandResult, Wait, read_or_stop};
 use crate::event::{Event, notify};
 use crate::request::{AttemptResult, Blocked, CommandRequest, CommandResponse, Delivery, Form};
 use crate::script::limits;
+use crate::spec::ExecMode;
 use crate::state::Redis;
 use crate::table::COMMANDS;
 use crate::wait::{WaitKind, WaitSpec};
@@ -38,6 +39,8 @@ use crate::{prefetch, read_ahead, stored_reply};
 
 /// A pipeline ends once its replies have this many bytes.
 const MAX_PIPELINE_REPLY_BYTES: usize = 1 << 20;
+/// The replies of a forwarded pipeline go into the log with its writes. Its reads may add this many bytes.
+const MAX_STORED_READ_BYTES: usize = 16 << 10;
 /// The largest reply that goes to another shard, in one message.
 const MAX_REMOTE_REPLY_BYTES: usize = 64 << 20;
 /// Room for the reply of most writes.
@@ -52,6 +55,8 @@ struct Run {
     next: usize,
     ends: Vec<usize>,
     durations: Vec<Duration>,
+    /// In a forwarded pipeline: the length of the replies of the steps that only read.
+    read_bytes: usize,
     /// The positions of the job's writes in the attempt's batch.
     writes: Range<usize>,
     /// Set if the result is not the replies.
@@ -310,6 +315,19 @@ impl CommandJob {
         })
     }
 
+    /// Whether the next step of a pipeline only reads, so that it may be repeated.
+    fn is_read_next(&self) -> bool {
+        let commands = &self.request.commands;
+        let is_read = |at| {
+            commands
+                .get(at)
+                .0
+                .is_none_or(|command| command.exec_mode == ExecMode::Read)
+        };
+        self.request.form == Form::Pipeline
+            && (self.run.next..commands.step_end(self.run.next)).all(is_read)
+    }
+
     fn is_unbounded_read_next(&self) -> bool {
         let (command, _) = self.request.commands.get(self.run.next);
         command.is_some_and(|command| command.is_unbounded_read())
@@ -490,12 +508,27 @@ impl CommandJob {
             self.warm_up();
         }
         let reply_at = self.context.out.bytes.len();
+        let is_stored_read = self.dedup.is_some() && self.is_read_next();
+        if !is_stored_read && self.run.read_bytes > MAX_STORED_READ_BYTES {
+            return JobStep::Done;
+        }
         // Within the limits of an event loop, such a read is short. Otherwise the connection runs it, and can stream.
         let is_optional = !is_first && self.is_unbounded_read_next();
         self.context.may_block = may_block && !is_optional;
         let result = self.run_commands();
         self.context.may_block = may_block;
         self.run.writes.end = self.context.txn.batch.len();
+        if is_stored_read {
+            self.run.read_bytes += self.context.out.bytes.len() - reply_at;
+            if !is_first
+                && !self.run.writes.is_empty()
+                && self.run.read_bytes > MAX_STORED_READ_BYTES
+            {
+                self.context.out.bytes.truncate(reply_at);
+                self.run.ends.truncate(self.run.next);
+                return JobStep::Done;
+            }
+        }
         match &result {
             Err(CommandError::Wait(wait)) if is_optional && (may_block || *wait != Wait::Disk) => {
                 return JobStep::Done;

@@ -191,3 +191,39 @@ async fn a_transaction_that_keeps_conflicting_ends_at_its_deadline() {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn a_forwarded_pipeline_keeps_large_reads_apart_from_its_writes() {
+    let redis = redis();
+    redis
+        .store
+        .engine()
+        .put(b"large", "v".repeat(MAX_STORED_READ_BYTES).as_bytes())
+        .unwrap();
+    let set: &[&str] = &["set", "small", "v"];
+    let small: &[&str] = &["get", "small"];
+    let large: &[&str] = &["get", "large"];
+    let slots = dedup::Slots::default();
+    for (commands, answered) in [
+        ([set, small, set], 3),
+        ([set, large, set], 1),
+        ([large, large, set], 2),
+    ] {
+        let mut request = request_of(&commands);
+        request.form = Form::Pipeline;
+        let id = Some(slots.take().request_id(|| 1));
+        let origin = Origin {
+            delivery: Some(Delivery {
+                id,
+                ..Delivery::default()
+            }),
+            ..Origin::default()
+        };
+        let answer = redis
+            .execute_here(ADMIN, &Arc::new(request), origin, &Unblock::default())
+            .await;
+        let response = answer.unwrap().unwrap();
+        assert_eq!(response.ends.len(), answered, "{commands:?}");
+        assert_eq!(response.ends.last(), Some(&response.reply.len()));
+    }
+}
