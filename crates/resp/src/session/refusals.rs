@@ -70,14 +70,13 @@ impl Session {
             "select" | "multi" | "watch" if !self.store().access().is_loaded() => {
                 self.closing = true
             }
+            "auth" | "hello" => self.closing |= code.is_some() && !is_denied,
             // Without a login, the later commands are refused anyway.
             _ if !is_logged_in => {}
             "watch" => self.refused.watch = true,
             "multi" => self.refused.multi |= is_denied,
             "select" if is_denied => self.refused.select = database_of(args) != Some(self.db),
-            "select" | "auth" | "hello" | "client|tracking" => {
-                self.closing |= code.is_some() && !is_denied
-            }
+            "select" | "client|tracking" => self.closing |= code.is_some() && !is_denied,
             _ => {}
         }
     }
