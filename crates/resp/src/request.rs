@@ -25,6 +25,8 @@ use crate::parse::Args;
 /// The limits of what a request holds, apart from its batch and its first command.
 const MAX_COMMANDS: usize = 1_024;
 pub(crate) const MAX_BYTES: usize = 96 << 10;
+/// More plain writes stay one batch in a sharded store, where a pipeline may have to go shard by shard.
+const MAX_KEPT_OVER_SHARDS: usize = 16;
 /// An idle connection keeps the memory of a request of up to this many bytes.
 const KEPT_BYTES: usize = 4 << 10;
 
@@ -57,7 +59,10 @@ pub(crate) struct Request {
     pub(crate) is_partly_answered: bool,
     /// Whether its first command is a read that the executor has left to the connection.
     pub(crate) has_returned_read: bool,
-    pub(crate) is_shard_by_shard: bool,
+    /// For how many more responses the pipeline goes shard by shard.
+    pub(crate) shard_by_shard_left: usize,
+    /// How many those were at first. It doubles whenever running on several shards at once fails again.
+    shard_by_shard_backoff: usize,
 }
 
 impl Request {
@@ -100,8 +105,9 @@ impl Request {
     }
 
     /// Keeps the command of the next plain write, while the request is short.
-    pub(crate) fn keep_command(&mut self, row: u16, args: Args<'_>) {
-        if self.has_commands() && self.has_room(1, args.size()) {
+    pub(crate) fn keep_command(&mut self, row: u16, args: Args<'_>, is_sharded: bool) {
+        let is_short = !is_sharded || self.plain_count < MAX_KEPT_OVER_SHARDS;
+        if is_short && self.has_commands() && self.has_room(1, args.size()) {
             self.commands.push(row, args);
         } else if !self.commands.is_empty() {
             self.commands = CommandList::default();
@@ -141,6 +147,17 @@ impl Request {
         match self.slots.back_mut() {
             Some(Slot::Ready { bytes }) => *bytes += reply.len(),
             _ => self.slots.push_back(Slot::Ready { bytes: reply.len() }),
+        }
+    }
+
+    /// Records a response, which may advise to go shard by shard.
+    #[inline]
+    pub(crate) fn record_response(&mut self, is_shard_by_shard: bool) {
+        if self.shard_by_shard_left > 0 {
+            self.shard_by_shard_left -= 1;
+        } else if is_shard_by_shard {
+            self.shard_by_shard_backoff = (2 * self.shard_by_shard_backoff).max(1);
+            self.shard_by_shard_left = self.shard_by_shard_backoff;
         }
     }
 
@@ -201,6 +218,7 @@ impl Request {
         }
         self.commands.clear();
         self.plain_count = 0;
-        self.is_shard_by_shard = false;
+        self.shard_by_shard_left = 0;
+        self.shard_by_shard_backoff = 0;
     }
 }

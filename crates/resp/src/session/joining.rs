@@ -118,7 +118,8 @@ impl Session {
     pub(super) fn add_plain(&mut self, row: u16, args: Args<'_>) {
         // A standalone server applies a batch at once, so its next command loses nothing by waiting for that.
         if self.is_node {
-            self.request.keep_command(row, args);
+            self.request
+                .keep_command(row, args, self.context.store().is_sharded());
         }
         self.request.add_plain(row);
         self.current.route = Route::Plain;

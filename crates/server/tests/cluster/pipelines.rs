@@ -193,3 +193,23 @@ async fn a_key_that_expires_during_a_transaction_over_shards_costs_no_reply() {
         assert_eq!(client.line("EXEC").await.items()[1].int(), round);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_or_slow_step_does_not_split_the_rest_of_a_pipeline_over_shards() {
+    let store = Store::split_at_m([1, 1]).await;
+    let mut client = store.resp(0).await;
+    client.run(&["SET", "large", &"v".repeat(600_000)]).await;
+    let slow = client
+        .run(&["SCRIPT", "LOAD", "for i = 1, 1e6 do end"])
+        .await;
+    let writes = ["INCR a", "INCR z"].repeat(50);
+    for step in ["GET large", &format!("EVALSHA {} 0", slow.text())] {
+        let before = store.data_calls();
+        client
+            .pipeline(&[&writes[..4], &[step], &writes, &[step]].concat())
+            .await;
+        let calls = store.data_calls() - before;
+        assert!(calls < 40, "{step} took {calls} calls");
+    }
+    assert_eq!(client.line("GET z").await, bulk("104"));
+}

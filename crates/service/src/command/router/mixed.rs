@@ -22,17 +22,30 @@ const MIN_OWNER_CHANGES: usize = 3;
 /// After a response to fewer commands, the values are too large to fetch all of them again for the next few.
 const MIN_USEFUL_COMMANDS: usize = 32;
 
+type Filter = fn(&DataCommand) -> bool;
+
+/// The commands that a run may include: at first all that can, and after a failure only those that are never slow.
+pub(super) const CANDIDATES: [Filter; 2] = [DataCommand::can_share_commit, is_never_slow];
+
+fn is_never_slow(command: &DataCommand) -> bool {
+    command.can_share_commit() && !command.runs_script() && !command.is_unbounded_read()
+}
+
 /// The first steps of a pipeline, which run together.
 pub(super) struct MixedRun {
     /// The number of their commands.
-    count: usize,
+    pub(super) count: usize,
     /// The owners of their keys.
     shards: BTreeSet<ShardId>,
 }
 
 impl CommandRouter {
     /// The steps that should run together, if there are any.
-    pub(super) fn mixed_run(&self, request: &CommandRequest) -> Option<MixedRun> {
+    pub(super) fn mixed_run(
+        &self,
+        request: &CommandRequest,
+        is_included: Filter,
+    ) -> Option<MixedRun> {
         let commands = &request.commands;
         let has_several_steps =
             request.form == Form::Pipeline && request.first_step_len() < commands.len();
@@ -45,7 +58,7 @@ impl CommandRouter {
             .backend
             .namespace(&database_name(request.db))
             .ok()?;
-        let can_share = |at| commands.get(at).0.is_none_or(DataCommand::can_share_commit);
+        let can_share = |at| commands.get(at).0.is_none_or(is_included);
         let count = commands
             .steps()
             .take_while(|step| step.clone().all(can_share))

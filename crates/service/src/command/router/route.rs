@@ -19,6 +19,7 @@ use firn_store::error::{Error, Result};
 use tokio::time::sleep;
 
 use crate::command::router::CommandRouter;
+use crate::command::router::mixed::CANDIDATES;
 use crate::command::router::remote::Sent;
 use crate::command::router::scripts::changes_stored_code;
 use crate::command::router::spread::{flushes, spread_of_keys, spread_without_keys};
@@ -61,14 +62,20 @@ impl CommandRouter {
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
     ) -> Result<CommandResponse, CommandError> {
-        let mixed = self.mixed_run(request);
-        if let Some(run) = &mixed
-            && let Some(response) = Box::pin(self.run_mixed(caller, request, run, unblock)).await?
-        {
-            return Ok(response);
+        let mut failed_count = None;
+        for is_included in CANDIDATES {
+            let Some(run) = self.mixed_run(request, is_included) else {
+                break;
+            };
+            if failed_count.replace(run.count) != Some(run.count)
+                && let Some(response) =
+                    Box::pin(self.run_mixed(caller, request, &run, unblock)).await?
+            {
+                return Ok(response);
+            }
         }
         let mut response = self.run_at_first_owner(caller, request, unblock).await?;
-        response.is_shard_by_shard = mixed.is_some();
+        response.is_shard_by_shard = failed_count.is_some();
         Ok(response)
     }
 
