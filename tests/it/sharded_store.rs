@@ -378,6 +378,17 @@ mod compat {
             for at in 0..3 {
                 clusters[shard].change_build(at, None);
             }
+            if shard == 1 {
+                let refused =
+                    TestDir::new().run(&["cluster", "upgrade", "--yes", "--server", &nodes[3]]);
+                assert!(
+                    format!("{refused:?}").contains("shard 0 is not upgraded"),
+                    "{refused:?}"
+                );
+                // It has raised nothing, so the old release still starts.
+                clusters[shard].change_build(0, Some(release.binary()));
+                clusters[shard].change_build(0, None);
+            }
             let args = ["move", "--prefix", "scores", "--to", to, "--wait"];
             shards(&nodes[0], &args).ok();
             assert_eq!(command(&nodes[0], r#"["ZRANK", "scores", "4000"]"#), 3999);

@@ -56,7 +56,10 @@ impl Cluster {
             return self.upgrade().await;
         }
         // Before anything that cannot be undone.
-        core.shards().agreement.upgrade_other_shards(0).await?;
+        core.shards()
+            .agreement
+            .check_builds_of_other_shards()
+            .await?;
         let version = self.upgrade().await?;
         let upgraded = core.shards().agreement.upgrade_other_shards(version).await;
         upgraded.map_err(Error::after_commit)?;

@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_replica::Error as ReplicaError;
+use firn_replica::formats;
 use firn_replica::shard::ShardId;
 use firn_store::error::{Error, Result};
 
 use crate::agreement::Agreement;
 use crate::rpc::message::{Serve, call, kind};
+
+const EARLIER_RELEASE: &str = "one of its nodes runs an earlier release";
 
 call! {
     /// Asks a shard for its format version, after raising it to `at_least`.
@@ -32,34 +35,87 @@ impl Serve for FormatCall {
     }
 }
 
+call! {
+    /// Asks a node for the newest format version that its build supports. Builds before version 9 refuse it.
+    pub(crate) struct BuildCall {}
+    kind: kind::BUILD,
+    reply: u16,
+    is_repeatable: true,
+}
+
+impl Serve for BuildCall {
+    type Server = Agreement;
+
+    async fn serve(self, _: &Arc<Agreement>) -> Result<Self::Reply> {
+        Ok(formats::NEWEST)
+    }
+}
+
+/// Fails unless the answer to a [`BuildCall`] shows that the build supports `version`.
+fn require_build(answer: Result<u16>, version: u16) -> Result<()> {
+    if answer? < version {
+        return Err(Error::new(Code::Unsupported, EARLIER_RELEASE));
+    }
+    Ok(())
+}
+
+fn not_upgraded(shard: ShardId, error: &Error) -> Error {
+    let cause = match error.code {
+        Code::Unsupported => EARLIER_RELEASE,
+        _ => &error.detail,
+    };
+    let detail = format!(
+        "shard {shard} is not upgraded: {cause}; start all its nodes with this build, and repeat the command"
+    );
+    Error::new(Code::Unsupported, detail)
+}
+
 impl Agreement {
-    /// Raises all other shards to the format version `at_least`. With 0, only checks that they can be asked to.
+    /// Checks that all other shards can be raised to the newest format version. Changes nothing.
+    ///
+    /// # Errors
+    /// One of their nodes is down or runs an earlier release.
+    pub async fn check_builds_of_other_shards(&self) -> Result<()> {
+        for shard in self.members.other_shards()? {
+            let version = self.raise(shard, 0).await;
+            if version.map_err(|error| not_upgraded(shard, &error))? >= formats::NEWEST {
+                continue;
+            }
+            for node in self.rpc.members_of(shard)? {
+                let answer = self.rpc.call_node(&node, &BuildCall {}).await;
+                require_build(answer, formats::NEWEST)
+                    .map_err(|error| not_upgraded(shard, &error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Raises all other shards to the format version `at_least`.
     ///
     /// # Errors
     /// A shard is down or runs an earlier release. The shards before it have been raised.
     pub async fn upgrade_other_shards(&self, at_least: u16) -> Result<()> {
         for shard in self.members.other_shards()? {
-            let Err(error) = self.rpc.call_shard(shard, &FormatCall { at_least }).await else {
-                continue;
-            };
-            let cause = match error.code {
-                Code::Unsupported => "its leader runs an earlier release",
-                _ => &error.detail,
-            };
-            return Err(Error::new(
-                Code::Unsupported,
-                format!(
-                    "shard {shard} is not upgraded: {cause}; start all its nodes with this build, and repeat the command"
-                ),
-            ));
+            self.raise(shard, at_least)
+                .await
+                .map_err(|error| not_upgraded(shard, &error))?;
         }
         Ok(())
+    }
+
+    /// Raises a shard to at least a format version, and returns the one that it has.
+    async fn raise(&self, shard: ShardId, at_least: u16) -> Result<u16> {
+        // A leader checks only the other members. Alone, it would commit a version that it cannot read.
+        if at_least >= formats::RECEIPTS {
+            require_build(self.rpc.call_shard(shard, &BuildCall {}).await, at_least)?;
+        }
+        self.rpc.call_shard(shard, &FormatCall { at_least }).await
     }
 
     /// Raises a new shard to this shard's format version. If that fails, it gets no keys until an upgrade.
     pub async fn upgrade_new_shard(&self, shard: ShardId) {
         let at_least = self.store.engine().format_level();
-        if let Err(error) = self.rpc.call_shard(shard, &FormatCall { at_least }).await {
+        if let Err(error) = self.raise(shard, at_least).await {
             tracing::warn!(
                 shard,
                 "cannot give the new shard the store's format version: {}",

@@ -88,6 +88,7 @@ pub mod kind {
     pub(crate) const HEALTH: u8 = 154;
     pub(crate) const FORMAT: u8 = 155;
     pub(crate) const ORIGINAL: u8 = 156;
+    pub(crate) const BUILD: u8 = 157;
 
     // The balancer: 140 to 149.
     pub(crate) const SURVEY: u8 = 140;

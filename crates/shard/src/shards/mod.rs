@@ -13,7 +13,7 @@ use crate::admin::inventory::CheckCall;
 use crate::admin::status::{OwnsCall, StatusCall};
 use crate::agreement::Agreement;
 use crate::agreement::clock::ClockCall;
-use crate::agreement::format::FormatCall;
+use crate::agreement::format::{BuildCall, FormatCall};
 use crate::agreement::position::{NodesCall, OriginalCall, SeenCall};
 use crate::agreement::settings::SettingsCall;
 use crate::balancer::Balancer;
@@ -134,6 +134,7 @@ impl Shards {
         let rpc = &self.rpc;
         rpc.register::<RangesCall>(&self.router);
         rpc.register::<ClockCall>(&self.agreement);
+        rpc.register::<BuildCall>(&self.agreement);
         rpc.register::<FormatCall>(&self.agreement);
         rpc.register::<NodesCall>(&self.agreement);
         rpc.register::<OriginalCall>(&self.agreement);
