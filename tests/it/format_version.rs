@@ -62,7 +62,7 @@ fn raise(cluster: &Cluster) {
     upgrade(cluster, 0).ok();
     for at in 0..3 {
         let started_at = Instant::now();
-        while cluster.cluster_status(at).unwrap()["level"] != 8 {
+        while cluster.cluster_status(at).unwrap()["level"] != 9 {
             assert!(
                 started_at.elapsed() < TIMEOUT,
                 "node {at} keeps the old format version"
