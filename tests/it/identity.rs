@@ -336,7 +336,10 @@ fn a_node_keeps_its_writes_from_a_quorum_that_was_restored() {
     nodes[0].start();
     assert_ne!(nodes[0].wait_for_exit(), Some(0));
     nodes[1].kill();
-    assert_contains(&nodes[0].start_refused(), "have gone on from older copies");
+    // Either the members' progress or their logs show it first, in different words.
+    let refusal = nodes[0].start_refused();
+    assert_contains(&refusal, "older copies");
+    assert_contains(&refusal, "may have the only copy of acknowledged writes");
     let dir = nodes[0].dir.to_str().unwrap();
     test_dir
         .run(&["cluster", "recover", "--data-dir", dir, "--yes"])
