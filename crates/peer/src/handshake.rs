@@ -404,7 +404,7 @@ mod tests {
             .negotiate_version(min_version)
         };
         assert_eq!(negotiate(1, 1, 1), Ok(1));
-        assert_eq!(negotiate(1, 0, 9), Ok(8));
+        assert_eq!(negotiate(1, 0, 99), Ok(9));
         assert_eq!(negotiate(2, 1, 2), Ok(2));
         let error = negotiate(1, 98, 99).unwrap_err();
         assert_eq!(error.reason, Reason::Version);
