@@ -114,7 +114,7 @@ impl Departures {
 }
 
 /// Runs `connection` until it ends, or its client has left while a write waits.
-async fn until_write_is_abandoned(
+pub(crate) async fn until_write_is_abandoned(
     socket: RawFd,
     mut connection: Pin<&mut impl Future<Output = ()>>,
 ) {

@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cluster::Cluster;
 use crate::config::Config;
+use crate::departures::until_write_is_abandoned;
 use crate::drain::{Phase, reached};
 use crate::net::handshake::{self, Handshake};
 use crate::net::listen::{ConnectionLimiter, ConnectionSlot};
@@ -200,9 +201,14 @@ async fn serve_stream(
         stream: Box::new(stream),
     };
     let connection = frontend.serve(client, counters);
-    Arc::clone(&metrics.departures)
-        .serve(socket, connection)
-        .await;
+    if frontend.core().store().is_node() {
+        Arc::clone(&metrics.departures)
+            .serve(socket, connection)
+            .await;
+    } else {
+        // Only a node can be interrupted, and looking for that has a cost for each request.
+        until_write_is_abandoned(socket, std::pin::pin!(connection)).await;
+    }
 }
 
 /// An accepted socket for a worker, with its connection slot and its shutdown guard.
