@@ -18,9 +18,11 @@ const RATE: u64 = 20;
 fn frontend(rate: u64) -> Frontend {
     let (db, mut parts) = firn_store::testing::database().unwrap();
     parts.limits.rate = rate;
+    let core = Core::new(db, parts);
+    core.store().refresh_access().unwrap();
     let entropy = Arc::new(SeededEntropy::new(1));
     Frontend::new(
-        Core::new(db, parts),
+        core,
         None,
         Arc::new(NoTelemetry),
         entropy,
