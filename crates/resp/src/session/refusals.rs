@@ -36,8 +36,8 @@ impl Session {
         match command.name {
             "multi" | "discard" | "reset" => true,
             _ if self.multi.queue.is_some() => false,
-            "unwatch" | "readonly" | "readwrite" | "firn.durability" | "client|reply"
-            | "client|caching" => true,
+            // A refused `READONLY` only leaves reads linearizable.
+            "unwatch" | "readwrite" | "firn.durability" | "client|reply" | "client|caching" => true,
             "select" => database_of(args).is_some_and(|index| self.database(index).is_some()),
             _ => false,
         }
