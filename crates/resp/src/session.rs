@@ -144,6 +144,8 @@ pub struct CurrentCommand {
     /// Whether the current command has passed all checks and has begun to run.
     has_begun: bool,
     route: Route,
+    /// Whether it is a `GET` that joins the next ones, although this shard may own its key.
+    begins_multi_get: bool,
     /// Whether the output of the current command is a push instead of a reply.
     pub is_pushed: bool,
     /// The request to the executor for the current command, which is `EXEC` or may block.
@@ -826,9 +828,12 @@ impl Session {
     /// # Errors
     /// A key is not in memory, and this thread must not wait for it.
     pub fn prefetch_gets(&mut self, args: Args<'_>, rest: &[u8]) -> Result<(), Wait> {
+        if self.is_node {
+            self.current.begins_multi_get = self.are_gets_alternating(rest);
+            return Ok(());
+        }
         let is_plain = self.multi.queue.is_none()
             && self.request.is_empty()
- && !self.is_node
             // Tracking must register a key before it is read.
             && self.caching.tracking.is_none()
             && self.can_prefetch();
