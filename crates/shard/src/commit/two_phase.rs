@@ -13,7 +13,7 @@
 //!
 //! # Invariants
 //!
-//! 1. `Commit` is the commit point. It is [applied once](super::once), and only after every `Prepare` has succeeded.
+//! 1. `Commit` is the commit point. It is applied once (see `once`), and only after every `Prepare` has succeeded.
 //! 2. `Prepare` is sent once. Another try of the batch has another transaction ID.
 //! 3. A committed record outlives its intents. Until its deadline, only its coordinator deletes it. So after an unknown
 //!    outcome of `Commit`, the answer to `Abort` tells the coordinator what happened.
