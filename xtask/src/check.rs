@@ -21,14 +21,14 @@ const DENY_WARNINGS: &str = "-Dwarnings";
 
 pub(crate) fn run_all() -> Result {
     let mut steps = Steps::default();
+    steps.run("tidy", tidy);
     run_steps(&mut steps);
     steps.finish()
 }
 
-/// The quickest checks come first.
+/// All checks but tidy, which `cargo test` runs in CI. The quickest come first.
 pub(crate) fn run_steps(steps: &mut Steps) {
     steps.run("rustfmt", || rustfmt(&["--check"]));
-    steps.run("tidy", tidy);
     steps.run("features", features::check);
     steps.run("JavaScript", javascript::check);
     steps.run("scripts, chart and workflows", lint::check);

@@ -1,16 +1,19 @@
 //! `cargo xtask ci`, which `.ci/run` runs: the checks, and then every test that is not a long run.
 //!
-//! nextest runs the tests of `cargo test` and the ignored ones in one pool. `.config/nextest.toml` has its settings.
+//! `cargo test` runs as the README has it. nextest then runs the other tests in one pool, from the same build.
+//! `.config/nextest.toml` has its settings.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::Command;
 use std::{env, fs};
 
+use serde_json::Value;
+
 use crate::steps::Steps;
 use crate::{
-    Result, check, file_error, fuzz, long, root, run, stdout, test_times, tools, variable,
-    workspace_command,
+    Result, cargo_command, check, file_error, fuzz, long, root, run, stdout, test_times, tools,
+    variable, workspace_command,
 };
 
 /// Where nextest reports the time of each test.
@@ -22,28 +25,89 @@ const SIZES: [(&str, &str); 2] = [("MIGRATION_SCALE", "1"), ("RESP_COMMANDS", "4
 /// The seed of the simulator's runs that differ from commit to commit.
 const COMMIT_SEED: &str = "FIRN_SIM_SEED";
 
-pub(crate) fn run_all() -> Result {
+/// Runs all parts, or the one that `args` name. The parts share no build, so they can run on separate machines.
+pub(crate) fn run_parts(args: &[&str]) -> Result {
     let mut steps = Steps::default();
-    check::run_steps(&mut steps);
-    if steps.have_passed() && steps.run("build the tests", build) {
-        steps.run("tests", || pool(&[]));
-        steps.run("examples in documentation", doc_tests);
-        steps.run("fuzz", || fuzz::fuzz(&["--seconds", "10"]));
-        steps.run("loom", || long::loom(&["--preemptions", "1"]));
-        steps.run("slowest tests", print_slowest_tests);
+    match args {
+        [] => {
+            check::run_steps(&mut steps);
+            if steps.have_passed() {
+                run_tests(&mut steps);
+                run_loom(&mut steps);
+            }
+        }
+        ["checks"] => check::run_steps(&mut steps),
+        ["tests"] => run_tests(&mut steps),
+        ["loom"] => run_loom(&mut steps),
+        _ => return Err("ci takes one of checks, tests and loom, or nothing".into()),
     }
     steps.finish()
+}
+
+fn run_tests(steps: &mut Steps) {
+    if steps.run("build the tests", build) {
+        steps.run("cargo test", quick_tests);
+        steps.run("other tests", other_tests);
+        steps.run("fuzz", || fuzz::fuzz(&["--seconds", "10"]));
+        steps.run("slowest tests", print_slowest_tests);
+    }
+}
+
+fn run_loom(steps: &mut Steps) {
+    steps.run("loom", || long::loom(&["--preemptions", "1"]));
 }
 
 fn build() -> Result {
     run("build", &mut workspace_command("test --no-run"))
 }
 
+/// The README's command. It includes tidy and the examples in the documentation.
+fn quick_tests() -> Result {
+    run_with_temporary_dir("cargo test", &mut cargo_command("test"))
+}
+
+/// Runs what `cargo test` leaves out.
+fn other_tests() -> Result {
+    let metadata = json_of(&mut cargo_command("metadata --no-deps --format-version 1"))?;
+    let listing = json_of(&mut nextest("list --message-format json")?)?;
+    let filters = filters_of_other_tests(&metadata, &listing);
+    let filters = filters.ok_or("cannot read the list of tests that nextest printed")?;
+    pool(&Vec::from_iter(filters.iter().map(String::as_str)))
+}
+
+/// Arguments that select the ignored tests of the default members, and all tests of other packages. They name each
+/// test, because nextest has no filter for ignored ones.
+fn filters_of_other_tests(metadata: &Value, listing: &Value) -> Option<Vec<String>> {
+    let default_members = metadata["workspace_default_members"].as_array()?;
+    let mut filters = Vec::new();
+    for (binary, suite) in listing["rust-suites"].as_object()? {
+        if !default_members.contains(suite.get("package-id")?) {
+            filters.push(format!("--filterset=binary_id(={binary})"));
+            continue;
+        }
+        for (name, test) in suite["testcases"].as_object()? {
+            if test["ignored"].as_bool()? {
+                filters.push(format!("--filterset=binary_id(={binary}) & test(={name})"));
+            }
+        }
+    }
+    Some(filters)
+}
+
+fn json_of(command: &mut Command) -> Result<Value> {
+    serde_json::from_str(&stdout(command)?).map_err(|error| format!("{command:?}: {error}"))
+}
+
+fn nextest(args: &str) -> Result<Command> {
+    let mut nextest = Command::new(tools::CARGO_NEXTEST.find_or_install()?);
+    nextest.args(workspace_command(&format!("nextest {args} --run-ignored all")).get_args());
+    crate::remove_package_variables(&mut nextest);
+    Ok(nextest)
+}
+
 /// `cargo xtask test`. `args` go to nextest, and may select tests.
 pub(crate) fn pool(args: &[&str]) -> Result {
-    let mut nextest = Command::new(tools::CARGO_NEXTEST.find_or_install()?);
-    nextest.args(workspace_command("nextest run --run-ignored all").get_args());
-    crate::remove_package_variables(&mut nextest);
+    let mut nextest = nextest("run")?;
     for (name, size) in SIZES {
         nextest.env(name, variable(name).as_deref().unwrap_or(size));
     }
@@ -51,9 +115,13 @@ pub(crate) fn pool(args: &[&str]) -> Result {
         println!("{COMMIT_SEED}={seed}");
         nextest.env(COMMIT_SEED, seed);
     }
-    // A test that nextest ends cannot delete its files, and a full disk would fail later steps and later runs.
+    run_with_temporary_dir("tests", nextest.args(args))
+}
+
+/// A test that is killed cannot delete its files, and a full disk would fail later steps and later runs.
+fn run_with_temporary_dir(step_name: &str, command: &mut Command) -> Result {
     let temporary = create_temporary_dir()?;
-    let outcome = run("tests", nextest.env("TMPDIR", &temporary).args(args));
+    let outcome = run(step_name, command.env("TMPDIR", &temporary));
     if let Err(error) = fs::remove_dir_all(&temporary) {
         eprintln!("cannot delete {}: {error}", temporary.display());
     }
@@ -80,16 +148,36 @@ fn seed_of_commit() -> Option<String> {
     Some(seed.to_string())
 }
 
-/// nextest cannot run these.
-fn doc_tests() -> Result {
-    let mut test = workspace_command("test --doc --no-fail-fast");
-    run("examples in documentation", test.args(["--", "--quiet"]))
-}
-
 fn print_slowest_tests() -> Result {
     let path = root().join(REPORT);
     let report = fs::read_to_string(&path).map_err(file_error(&path))?;
     print!("{}", test_times::summary(&report));
     println!("{REPORT} has the time of each test");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_pool_gets_exactly_the_tests_that_cargo_test_leaves_out() {
+        let metadata = json!({"workspace_default_members": ["product"]});
+        let tests = json!({"quick": {"ignored": false}, "slow": {"ignored": true}});
+        let listing = json!({"rust-suites": {
+            "product::it": {"package-id": "product", "testcases": tests},
+            "tool": {"package-id": "tool", "testcases": tests},
+        }});
+        let expected = [
+            "--filterset=binary_id(=product::it) & test(=slow)",
+            "--filterset=binary_id(=tool)",
+        ];
+        assert_eq!(
+            filters_of_other_tests(&metadata, &listing).unwrap(),
+            expected
+        );
+        assert_eq!(filters_of_other_tests(&metadata, &json!({})), None);
+    }
 }

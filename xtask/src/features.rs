@@ -1,38 +1,51 @@
-//! Checks that `cargo test` can reuse what `cargo build` has compiled.
+//! Checks the features that cargo resolves:
 //!
-//! A dev-dependency can enable another feature of a crate that the product uses. Cargo then compiles that crate again
-//! for the tests, and every crate above it.
+//! * The tests of the whole workspace reuse the build of `cargo test`. If the simulator or a tool enabled one more
+//!   feature of a crate, cargo would compile that crate again, and every crate above it.
+//! * tokio's `test-util` does not reach the binary of `cargo build`.
 
 use std::collections::BTreeSet;
 
 use crate::{Result, cargo_command, stdout};
 
 pub(crate) fn check() -> Result {
-    let build = packages("normal,build")?;
-    let test = packages("normal,build,dev")?;
-    let changed = changed_packages(&build, &test);
+    if can_pause_time(&packages("--edges normal,build")?) {
+        return Err(
+            "`cargo build` enables tokio's `test-util`; move it to [dev-dependencies]".into(),
+        );
+    }
+    let default = packages("--edges normal,build,dev")?;
+    let workspace = packages("--edges normal,build,dev --workspace")?;
+    let changed = changed_packages(&default, &workspace);
     if changed.is_empty() {
         return Ok(());
     }
     Err(format!(
-        "a dev-dependency changes the features of these crates, so `cargo test` would compile them again; \
-         `cargo tree -e features -i CRATE` shows which:\n{}",
+        "these crates have more features in `cargo test --workspace` than in `cargo test`, so CI would compile them \
+         twice; find the features with `cargo tree --workspace -e features -i CRATE`, and enable them in the root's \
+         [dev-dependencies]:\n{}",
         changed.join("\n")
     ))
 }
 
-/// The packages that the default members need through these kinds of edges, a line each, with their features.
-fn packages(edges: &str) -> Result<String> {
-    let mut tree = cargo_command("tree --prefix none --no-dedupe --edges");
-    stdout(tree.args([edges, "--format", "{p} with {f}"]))
+/// The packages that `cargo tree` lists with these arguments, a line each, with their features.
+fn packages(args: &str) -> Result<String> {
+    let mut tree = cargo_command(&format!("tree --prefix none {args}"));
+    let text = stdout(tree.args(["--format", "{p} with {f}"]))?;
+    Ok(text.replace(" (*)", ""))
 }
 
-fn changed_packages<'a>(build: &'a str, test: &str) -> Vec<&'a str> {
-    let test: BTreeSet<&str> = test.lines().collect();
-    let build: BTreeSet<&str> = build.lines().collect();
-    build
+fn can_pause_time(packages: &str) -> bool {
+    let mut lines = packages.lines();
+    lines.any(|line| line.starts_with("tokio ") && line.contains("test-util"))
+}
+
+fn changed_packages<'a>(default: &'a str, workspace: &str) -> Vec<&'a str> {
+    let workspace: BTreeSet<&str> = workspace.lines().collect();
+    let default: BTreeSet<&str> = default.lines().collect();
+    default
         .into_iter()
-        .filter(|line| !test.contains(line))
+        .filter(|line| !workspace.contains(line))
         .collect()
 }
 
@@ -40,10 +53,17 @@ fn changed_packages<'a>(build: &'a str, test: &str) -> Vec<&'a str> {
 mod tests {
     use super::*;
 
+    const BEFORE: &str = "bytes v1 with std\ntokio v1 with rt\ntokio v1 with rt";
+    const AFTER: &str = "bytes v1 with std\nproptest v1 with std\ntokio v1 with rt,test-util";
+
     #[test]
     fn a_new_feature_is_a_change_and_a_new_package_is_not() {
-        let build = "bytes v1 with std\ntokio v1 with rt\ntokio v1 with rt";
-        let test = "bytes v1 with std\nproptest v1 with std\ntokio v1 with rt,test-util";
-        assert_eq!(changed_packages(build, test), ["tokio v1 with rt"]);
+        assert_eq!(changed_packages(BEFORE, AFTER), ["tokio v1 with rt"]);
+    }
+
+    #[test]
+    fn the_test_feature_of_tokio_is_found() {
+        assert!(!can_pause_time(BEFORE));
+        assert!(can_pause_time(AFTER));
     }
 }

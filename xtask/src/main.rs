@@ -41,8 +41,10 @@ Usage: cargo xtask COMMAND
 
 Checks:
   check           Run rustfmt, tidy, the linters, clippy and rustdoc
-  ci              Run `check`, and then every test that is not a long run (what .ci/run runs)
-  test [ARGS]     Run only the pool of tests of `ci`, with the time of each. ARGS go to nextest:
+  ci [checks|tests|loom]
+                  Run `check`, `cargo test` and every other test that is not a long run (what
+                  .ci/run runs), or one part of that
+  test [ARGS]     Run the quick and the slow tests in one pool, with the time of each. ARGS go to nextest:
                   `test mistakes::` selects the tests with that in their name
   lint            Check the workflows, the chart, and the Python and shell files (part of `check`)
   advisories      Check the dependencies for security advisories (needs access to GitHub)
@@ -156,7 +158,7 @@ fn main() -> ExitCode {
     let result = match args.first().map(String::as_str) {
         Some("check") => check::run_all(),
         Some("advisories") => check::deny(&["advisories"]),
-        Some("ci") => ci::run_all(),
+        Some("ci") => ci::run_parts(&words),
         Some("lint") => lint::check(),
         Some("compat") => compat::check(&words),
         Some("fix") => fix(),
@@ -236,9 +238,9 @@ fn proto() -> Result {
     run("proto", test.env("UPDATE", "1"))
 }
 
-/// Builds `firn` as `cargo build` does, and returns its path.
+/// Builds `firn`, and returns its path. Naming a test makes cargo reuse the build of `cargo test`.
 fn build_firn() -> Result<PathBuf> {
-    run("build", &mut cargo_command("build"))?;
+    run("build", &mut cargo_command("build --bin firn --test tidy"))?;
     Ok(target("debug").join("firn"))
 }
 
@@ -255,9 +257,9 @@ fn cargo_command(args: &str) -> Command {
     command
 }
 
-/// A cargo command for all packages. These share one build, whose features include those that the simulator needs.
+/// A cargo command for all packages. Their tests share the build of `cargo test`: see [`features`].
 fn workspace_command(args: &str) -> Command {
-    cargo_command(&format!("{args} --workspace --features paused-time"))
+    cargo_command(&format!("{args} --workspace"))
 }
 
 /// `cargo run` set these for xtask. Build scripts that watch them would run again, and their crates be rebuilt.

@@ -85,7 +85,6 @@ impl Supervisor {
 }
 
 #[cfg(test)]
-#[cfg(feature = "paused-time")]
 mod tests {
     use tokio::time::timeout;
 

@@ -226,7 +226,6 @@ pub(crate) fn to_runtime_duration(duration: Duration) -> Duration {
 }
 
 #[cfg(test)]
-#[cfg(feature = "paused-time")]
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 

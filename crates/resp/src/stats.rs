@@ -363,7 +363,6 @@ mod tests {
         assert_eq!(latencies.percentile(99.9), Some(1_023));
     }
 
-    #[cfg(feature = "paused-time")]
     #[tokio::test(start_paused = true)]
     async fn rates_cover_only_the_last_two_samples() {
         let stats = Stats::default();

@@ -726,7 +726,6 @@ mod tests {
 }
 
 #[cfg(test)]
-#[cfg(feature = "paused-time")]
 mod linger_tests {
     use tokio::sync::mpsc;
 

@@ -426,7 +426,6 @@ async fn invalid_requests_are_refused() {
     );
 }
 
-#[cfg(feature = "paused-time")]
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_transfer_is_removed() {
     let disk = MemFs::new();

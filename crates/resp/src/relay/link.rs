@@ -236,7 +236,6 @@ impl Link {
 }
 
 #[cfg(test)]
-#[cfg(feature = "paused-time")]
 mod tests {
     use firn_replica::transport::{BoxFuture, TransportError};
     use firn_service::message::Message;

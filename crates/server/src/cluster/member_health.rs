@@ -420,7 +420,6 @@ fn summary(health: &ClusterHealth, lacks_disks: bool) -> String {
 }
 
 #[cfg(test)]
-#[cfg(feature = "paused-time")]
 mod tests {
     use firn_replica::{DiskHealth, Member, Membership, Role};
 

@@ -519,7 +519,6 @@ mod tests {
         assert!(serde_json::from_str::<firn_api::http::Problem>(body).is_ok());
     }
 
-    #[cfg(feature = "paused-time")]
     #[tokio::test(start_paused = true)]
     async fn the_read_timeout_restarts_with_each_phase() {
         let second = Duration::from_secs(1);
