@@ -3,8 +3,8 @@
 # of a sharded store have the label `shard`.
 # `severity: page` needs immediate action; `severity: ticket` can wait for working hours.
 #
-# Test changes with `promtool test rules alerts_test.yml`. tests/it/deploy.rs checks that every metric exists, and
-# that every rule has a test that causes its condition.
+# Test changes with `promtool test rules alerts_test.yml`. tests/it/server/deploy.rs checks that every metric exists,
+# and that every rule has a test that causes its condition.
 groups:
   - name: firn
     rules:

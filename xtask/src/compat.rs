@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::{Result, cargo_command, file_error, root, run, stdout, target, tools};
 
-/// The commits of the releases. `tests/it/releases.rs` names the same five.
+/// The commits of the releases. `tests/it/upgrade/releases.rs` names the same five.
 const FIRST_RELEASE: &str = "f80d08f";
 const SECOND_RELEASE: &str = "85ffdcf";
 const THIRD_RELEASE: &str = "ca96fc6";

@@ -68,19 +68,19 @@ pub(crate) const KILL: LongTest = LongTest {
 const CLUSTER: LongTest = LongTest {
     name: "cluster",
     binaries: "--test command",
-    filter: "--ignored cluster::faults::",
+    filter: "--ignored cluster::failover::faults::",
     settings: &[("--seconds", "FIRN_CLUSTER_SECONDS", Some("5"))],
 };
 
 const PRIVILEGED_CLUSTER: LongTest = LongTest {
-    filter: "--ignored cluster::privileged::",
+    filter: "--ignored cluster::failover::privileged::",
     ..CLUSTER
 };
 
 pub(crate) const SHARDS: LongTest = LongTest {
     name: "shards",
     binaries: "--test command",
-    filter: "--ignored sharded_store::privileged::",
+    filter: "--ignored shards::failover::privileged::",
     settings: &[
         ("--seconds", "FIRN_SHARDS_SECONDS", Some("1800")),
         ("--seed", "FIRN_SHARDS_SEED", None),

@@ -3,6 +3,7 @@
 //! "Write a guide" in `CONTRIBUTING.md` describes the blocks and their markers.
 
 pub(crate) mod page;
+mod readme;
 pub(crate) mod redis_cli;
 pub(crate) mod shell;
 

@@ -1,9 +1,11 @@
-//! Migration from and to Redis: RDB files, append-only files, `--follow` and `firn compare`.
+//! Migration from and to Redis: RDB files, append-only files, `--follow` and `firn compare`. Also imports of
+//! other file formats.
 //!
 //! The ignored tests run with `cargo xtask redis`. They use the `redis-server` on `PATH`, or the Redis or Valkey binary
 //! that `REDIS_SERVER` names. `MIGRATION_SCALE` multiplies their sizes; 10 is the full form.
 
 mod cluster;
+mod file_formats;
 mod files;
 mod flow;
 mod follow;

@@ -9,27 +9,10 @@
     reason = "tests delete data directories and read script files"
 )]
 
-mod agreement;
-mod alerts;
-mod atomicity;
-mod backups;
-mod departures;
-mod disasters;
-mod executor;
+mod backup;
 mod expiry;
-mod large_keys;
-mod limiters;
-mod login;
-mod lost_replies;
-mod member_health;
-mod memory;
-mod nodes;
-mod overdue;
-mod permissions;
-mod pipelines;
-mod pubsub;
-mod scripts;
-mod sentinel;
+mod monitoring;
+mod redis;
+mod replication;
+mod security;
 mod shards;
-mod standby;
-mod stream_groups;

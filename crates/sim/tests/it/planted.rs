@@ -7,7 +7,7 @@ use firn_sim::runtime::{run_plan, run_shard_plan};
 use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::{Fault, Plan};
 
-use crate::shards::scan_after_a_change_of_leader;
+use crate::shards::scenarios::scan_after_a_change_of_leader;
 
 /// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `max` seeds do not.
 fn seeds_until(bug: Bug, faults: &[Fault], max: u64) -> Option<(u64, String)> {

@@ -1,6 +1,7 @@
 //! Transactions: single cases here, random histories in `model`, and real threads in `threads`.
 
 mod model;
+mod read_sets;
 mod threads;
 
 use std::collections::BTreeSet;

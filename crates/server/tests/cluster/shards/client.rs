@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::alerts::sum;
+use crate::monitoring::alerts::sum;
 
 const FIRST: At = (0, 0);
 const SECOND: At = (1, 0);

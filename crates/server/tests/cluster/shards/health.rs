@@ -6,7 +6,7 @@ use firn_testkit::server::{At, Store};
 use firn_testkit::wait::eventually;
 use serde_json::{Value, json};
 
-use crate::alerts::sum;
+use crate::monitoring::alerts::sum;
 
 const FIRST: At = (0, 0);
 

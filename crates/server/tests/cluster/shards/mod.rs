@@ -9,6 +9,7 @@ mod health;
 mod identity;
 mod isolation;
 mod large_moves;
+mod lost_replies;
 mod mover;
 mod notifications;
 mod ops;

@@ -23,7 +23,7 @@ use firn_testkit::wait::eventually;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::alerts::sum;
+use crate::monitoring::alerts::sum;
 
 const FIRST: At = (0, 0);
 const SECOND: At = (1, 0);

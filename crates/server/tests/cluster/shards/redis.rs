@@ -10,7 +10,7 @@ use firn_testkit::server::{Fate, Store};
 use firn_testkit::wait::eventually;
 use serde_json::json;
 
-use crate::scripts::check_shards;
+use crate::redis::scripts::check_shards;
 
 /// The kind of the call between shards that runs commands.
 const COMMAND_CALL: u8 = 20;

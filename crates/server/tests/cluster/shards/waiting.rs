@@ -9,7 +9,7 @@ use firn_testkit::resp::{Reply, Resp, bulk, encode, ok};
 use firn_testkit::server::{At, Fate, Store};
 use firn_testkit::wait::eventually;
 
-use crate::stream_groups::check_lost_streams;
+use crate::redis::stream_groups::check_lost_streams;
 
 /// The texts and numbers of a reply, with nested lists flattened.
 fn flat(reply: &Reply) -> String {

@@ -1,0 +1,5 @@
+//! Backups of sharded stores.
+
+mod cut;
+mod harness;
+mod restores;

@@ -1,0 +1,6 @@
+//! Flushes, compactions and the space that they reclaim.
+
+mod background;
+mod manual;
+mod parallel;
+mod reclaim;

@@ -1,0 +1,6 @@
+//! Damaged files: finding, inspecting and repairing them.
+
+mod damage;
+mod inspect;
+mod repair;
+mod verify;

@@ -1,0 +1,5 @@
+//! Too little memory, disk space, disk speed or file descriptors.
+
+mod backpressure;
+mod exhaustion;
+mod paging;

@@ -1,0 +1,4 @@
+//! Backups of a cluster.
+
+mod disaster_recovery;
+mod uploads;

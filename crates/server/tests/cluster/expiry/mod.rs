@@ -1,0 +1,4 @@
+//! Expiry in a cluster.
+
+mod clock_skew;
+mod overdue;

@@ -1,0 +1,4 @@
+//! Alerts and the health of members.
+
+pub(crate) mod alerts;
+mod member_health;

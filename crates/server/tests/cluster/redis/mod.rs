@@ -1,0 +1,12 @@
+//! Redis commands and clients in a cluster.
+
+mod atomicity;
+mod executor;
+mod large_keys;
+mod memory;
+mod pipelines;
+mod pubsub;
+mod rate_limiters;
+pub(crate) mod scripts;
+mod sentinel;
+pub(crate) mod stream_groups;

@@ -1,0 +1,6 @@
+//! Members, failovers and the agreement of replicas.
+
+mod agreement;
+mod disconnects;
+mod nodes;
+mod standby;

@@ -1,0 +1,4 @@
+//! Logins and permissions on followers.
+
+mod login;
+mod permissions;

@@ -1,0 +1,7 @@
+//! Collections, large strings and JSON documents.
+
+mod costs;
+mod json;
+mod large_strings;
+mod protocols;
+mod ranks;

@@ -1,0 +1,4 @@
+//! Expiry and the clock.
+
+mod transactions;
+mod wall_clock;

@@ -1,0 +1,5 @@
+//! The gRPC API.
+
+mod limits;
+pub(crate) mod methods;
+mod watch;

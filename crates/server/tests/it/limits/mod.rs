@@ -1,0 +1,5 @@
+//! Limits on memory, on rates and on slow clients.
+
+mod memory;
+mod rate;
+pub(crate) mod slow_clients;

@@ -1,0 +1,6 @@
+//! Disks that are full, slow or damaged.
+
+mod full_or_lossy;
+mod peer_repair;
+mod slow;
+mod space;

@@ -1,0 +1,4 @@
+//! Runs whose faults and requests a seed chooses.
+
+mod pipelines;
+mod seeds;

@@ -1,0 +1,11 @@
+//! The log, failovers and the agreement of replicas.
+
+mod address_changes;
+mod agreement;
+mod batching;
+mod expiry;
+mod failover;
+mod format_versions;
+mod log;
+mod round_trips;
+mod stalled_state;

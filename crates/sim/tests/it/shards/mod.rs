@@ -1,0 +1,4 @@
+//! Sharded stores.
+
+mod routing;
+pub(crate) mod scenarios;

@@ -1,0 +1,9 @@
+//! The subcommands: their input, output and messages.
+
+mod config_check;
+mod demo;
+pub(crate) mod foreign_files;
+mod hints;
+mod local_commands;
+mod node_dir;
+mod usability;

@@ -1,0 +1,5 @@
+//! Users, tokens and certificates.
+
+mod rotation;
+mod tls;
+mod users;

@@ -1,0 +1,6 @@
+//! Sharded stores of processes.
+
+mod commands;
+mod failover;
+mod large_moves;
+mod transfer_workload;

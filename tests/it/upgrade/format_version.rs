@@ -1,0 +1,325 @@
+//! Format versions (levels) with real processes. The tests in `compat` add the first release, which supports only
+//! format version 1.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use firn_testkit::address::free_address;
+use firn_testkit::http::Connection;
+use firn_testkit::process::{Cluster, ProcessOutput, Server, TestDir, child, command_of};
+use firn_testkit::wait::{TIMEOUT, until};
+
+use crate::upgrade::releases::Release;
+
+fn put_and_get(cluster: &Cluster, key: &str) {
+    let path = format!("/v1/keys/{key}");
+    for at in 0..3 {
+        let mut connection = Connection::open(&cluster.nodes[at].http).unwrap();
+        let started_at = Instant::now();
+        // A node that just restarted may not know the leader yet.
+        while connection.request("PUT", &path, b"v").unwrap().status != 204 {
+            assert!(
+                started_at.elapsed() < TIMEOUT,
+                "node {at} accepts no writes"
+            );
+        }
+        assert_eq!(connection.request("GET", &path, b"").unwrap().body, b"v");
+    }
+}
+
+fn upgrade(cluster: &Cluster, at: usize) -> ProcessOutput {
+    let server = &cluster.nodes[at].http;
+    cluster
+        .test_dir
+        .run(&["cluster", "upgrade", "--yes", "--server", server])
+}
+
+/// Starts a server of another build that must refuse to run, and returns its result.
+fn expect_startup_failure(build: &Path, dir: &Path, flags: &[&str]) -> ProcessOutput {
+    let mut command = command_of(Some(build));
+    command.arg("serve").arg("--data-dir").arg(dir);
+    command
+        .args(["--http", "127.0.0.1:0", "--resp", "off"])
+        .args(flags);
+    let pipes = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    match Server::of(pipes.spawn().unwrap()) {
+        Err(output) => output,
+        Ok(server) => panic!("the server unexpectedly started: {}", server.ready_line),
+    }
+}
+
+/// Raises the format version through a follower, and waits until every node has it.
+fn raise(cluster: &Cluster) {
+    let raised = upgrade(cluster, (cluster.leader() + 1) % 3);
+    assert!(raised.stderr.contains("format version 9"), "{raised:?}");
+    raised.ok();
+    upgrade(cluster, 0).ok();
+    for at in 0..3 {
+        let started_at = Instant::now();
+        while cluster.cluster_status(at).unwrap()["level"] != 9 {
+            assert!(
+                started_at.elapsed() < TIMEOUT,
+                "node {at} keeps the old format version"
+            );
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+}
+
+/// A cluster of format version 1. It is recovered from a standalone database, because a new one has the newest version.
+fn cluster_at_format_version_1() -> Cluster {
+    let mut cluster = Cluster::on_loopback();
+    let dir = cluster.dir(0).display().to_string();
+    let peer = cluster.nodes[0].peer.clone();
+    for command in [
+        &["put", "used", "yes"][..],
+        &["cluster", "init", "--peer-addr", &peer],
+        &["cluster", "recover", "--yes"],
+    ] {
+        cluster
+            .test_dir
+            .run(&[command, &["--data-dir", &dir]].concat())
+            .ok();
+    }
+    cluster.start(0, &[]);
+    let first = cluster.nodes[0].http.clone();
+    for at in 1..3 {
+        cluster.start(at, &["--join", &first]);
+    }
+    cluster.wait_until_all_ready();
+    cluster
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
+    let mut cluster = cluster_at_format_version_1();
+    put_and_get(&cluster, "a");
+    cluster.transfer_lead_to(1);
+    assert_eq!(cluster.cluster_status(1).unwrap()["level"], 1);
+    std::fs::write(cluster.test_dir.path("pw"), "x").unwrap();
+    let server = &cluster.nodes[1].http;
+    let add_user = [
+        "user",
+        "set",
+        "ada",
+        "--new-password-file",
+        "pw",
+        "--server",
+        server,
+    ];
+    let early = cluster.test_dir.run(&add_user);
+    assert!(early.stderr.contains("firn cluster upgrade"), "{early:?}");
+    raise(&cluster);
+    cluster.stop(2);
+    cluster.start(2, &[]);
+    assert_eq!(cluster.cluster_status(2).unwrap()["level"], 9);
+    put_and_get(&cluster, "b");
+}
+
+/// The previous release supports format version 3, and can still run on such a cluster.
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn collections_and_large_strings_raise_a_cluster_only_to_version_3() {
+    let cluster = cluster_at_format_version_1();
+    let leader = cluster.leader();
+    let mut connection = Connection::open(&cluster.nodes[leader].http).unwrap();
+    let fill = r#"["EVAL", "for i = 1, 300 do redis.call('ZADD', 'z', i, i) end", 0]"#;
+    for command in [
+        fill,
+        r#"["SETBIT", "b", 1000000, 1]"#,
+        r#"["EXPIRE", "b", 1000]"#,
+    ] {
+        until("the command is refused", || {
+            let reply = connection.request("POST", "/v1/command", command.as_bytes());
+            (reply.unwrap().status == 200).then_some(())
+        });
+    }
+    assert_eq!(cluster.cluster_status(leader).unwrap()["level"], 3);
+    let bitmap = connection.request("GET", "/v1/keys/b", b"").unwrap();
+    assert_eq!(bitmap.body.len(), 125_001);
+}
+
+/// An existing cluster keeps its format version, so that it can be rolled back to an older build.
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn only_a_new_cluster_is_raised_automatically() {
+    let existing = cluster_at_format_version_1();
+    existing.transfer_lead_to(0);
+    let mut new = Cluster::on_loopback();
+    new.start(0, &["--init-cluster"]);
+    assert_eq!(new.cluster_status(0).unwrap()["level"], 9);
+    assert_eq!(existing.cluster_status(0).unwrap()["level"], 1);
+}
+
+/// The leader runs an older build that lacks the upgrade route.
+#[test]
+fn a_request_to_an_older_build_gets_a_version_error() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let older = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        let request_len = stream.read(&mut [0; 4096]).unwrap();
+        let body = r#"{"type":"","title":"","status":404,"detail":"","code":"route_not_found"}"#;
+        let len = body.len();
+        let head = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {len}\r\n\r\n");
+        stream.write_all((head + body).as_bytes()).unwrap();
+        request_len
+    });
+    let upgrade = ["cluster", "upgrade", "--yes", "--server", &address];
+    let output = TestDir::new().run(&upgrade).fails(2);
+    assert!(older.join().unwrap() > 0);
+    assert!(output.stderr.contains(&address), "{output:?}");
+    assert!(output.stderr.contains("an older build"), "{output:?}");
+}
+
+fn with_database(dir: &Path, change: impl FnOnce(&firn_engine::Db)) {
+    let db = firn_engine::Db::open(dir, firn_engine::Options::default()).unwrap();
+    change(&db);
+    db.close().unwrap();
+}
+
+/// No earlier release has run that cluster either, and nodes may join it at any time.
+#[test]
+fn a_database_that_becomes_a_cluster_gets_the_newest_format_version() {
+    let test_dir = TestDir::new();
+    let dir = test_dir.path("data");
+    with_database(&dir, |db| {
+        db.put(b"k", b"v").unwrap();
+        db.need_format_level(2).unwrap();
+    });
+    let server = Server::start(&dir, &["--peer-addr", &free_address(), "--init-cluster"]);
+    let mut connection = Connection::open(&server.address).unwrap();
+    let status = connection.request("GET", "/v1/cluster", b"").unwrap();
+    let status: serde_json::Value = serde_json::from_slice(&status.body).unwrap();
+    assert_eq!(status["level"], 9, "{status}");
+    assert_eq!(
+        connection.request("GET", "/v1/keys/k", b"").unwrap().body,
+        b"v"
+    );
+}
+
+mod compat {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn a_cluster_is_raised_only_after_its_last_old_node_is_upgraded() {
+        let old = Release::First.binary();
+        let mut cluster = Cluster::on_loopback();
+        // The old build bootstraps the cluster, and both builds join it.
+        cluster.set_builds([Some(old.clone()), None, Some(old.clone())]);
+        cluster.start_all();
+        put_and_get(&cluster, "a");
+        cluster.transfer_lead_to(1);
+        put_and_get(&cluster, "b");
+        let output = upgrade(&cluster, 1).fails(2);
+        for part in [
+            "stays at format version 1",
+            "supports only format version 1",
+            &cluster.nodes[2].peer,
+        ] {
+            assert!(output.stderr.contains(part), "{output:?}");
+        }
+        for at in [0, 2] {
+            cluster.change_build(at, None);
+        }
+        put_and_get(&cluster, "c");
+        let status = ["cluster", "status", "--server", &cluster.nodes[1].http];
+        let status = cluster.test_dir.run(&status);
+        assert!(status.text().contains("format     version 1"), "{status:?}");
+        raise(&cluster);
+
+        // The old build now refuses the node's directory and leaves it unchanged.
+        cluster.stop(2);
+        let home_file = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
+        let peer = cluster.nodes[2].peer.clone();
+        let output = expect_startup_failure(&old, &cluster.dir(2), &["--peer-addr", &peer]);
+        let reason = "HOME at offset 0: its format is not known to this build";
+        assert!(output.stderr.contains(reason), "{output:?}");
+        assert_eq!(
+            std::fs::read(cluster.dir(2).join("HOME")).unwrap(),
+            home_file
+        );
+        // It cannot join as a new node either.
+        let flags = ["--peer-addr", &peer, "--join", &cluster.nodes[0].http];
+        let output = expect_startup_failure(&old, &cluster.test_dir.path("new"), &flags);
+        let advice = "start it with the same build";
+        assert!(output.stderr.contains(advice), "{output:?}");
+        cluster.start(2, &[]);
+        put_and_get(&cluster, "d");
+    }
+
+    /// Restarts node 1 with Zstandard, and makes it compact a value that compresses.
+    fn compact_with_zstd(cluster: &mut Cluster, key: &str) {
+        cluster.stop(1);
+        cluster.start(1, &["--compression", "zstd"]);
+        put_and_get(cluster, "ready");
+        let mut connection = Connection::open(&cluster.nodes[1].http).unwrap();
+        let path = format!("/v1/keys/{key}");
+        assert_eq!(
+            connection
+                .request("PUT", &path, &[b'z'; 2000])
+                .unwrap()
+                .status,
+            204
+        );
+        assert_eq!(connection.request("GET", &path, b"").unwrap().status, 200);
+        let compacted = connection
+            .request("POST", "/v1/admin/compact", b"")
+            .unwrap();
+        assert!(compacted.status < 300, "{compacted:?}");
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn the_third_release_reads_a_nodes_tables_until_the_cluster_is_upgraded() {
+        let old = Release::Third.binary();
+        let mut cluster = Cluster::on_loopback();
+        cluster.set_builds([Some(old.clone()), None, None]);
+        cluster.start_all();
+        compact_with_zstd(&mut cluster, "before");
+        // The leader decides, and an old one knows no newer version to refuse.
+        cluster.transfer_lead_to(1);
+        upgrade(&cluster, 1).fails(2);
+        cluster.change_build(1, Some(old.clone()));
+        put_and_get(&cluster, "rolled-back");
+        let mut connection = Connection::open(&cluster.nodes[1].http).unwrap();
+        let read = connection.request("GET", "/v1/keys/before", b"").unwrap();
+        assert_eq!(read.body, [b'z'; 2000]);
+
+        for at in [0, 1] {
+            cluster.change_build(at, None);
+        }
+        put_and_get(&cluster, "upgraded");
+        raise(&cluster);
+        compact_with_zstd(&mut cluster, "after");
+        cluster.stop(1);
+        let peer = cluster.nodes[1].peer.clone();
+        let output = expect_startup_failure(&old, &cluster.dir(1), &["--peer-addr", &peer]);
+        assert!(output.stderr.contains("format version 9"), "{output:?}");
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn the_first_release_opens_a_database_until_its_format_version_is_raised() {
+        let old = Release::First.binary();
+        let test_dir = TestDir::new();
+        let dir = test_dir.path("data");
+        with_database(&dir, |db| {
+            db.put(b"k", b"v").unwrap();
+        });
+        let mut get = command_of(Some(&old));
+        let value = child::succeed(get.args(["get", "k", "--data-dir"]).arg(&dir));
+        assert_eq!(value.trim_ascii(), b"v");
+        with_database(&dir, |db| db.need_format_level(2).unwrap());
+        let output = expect_startup_failure(&old, &dir, &[]);
+        assert!(output.stderr.contains("unsupported format"), "{output:?}");
+    }
+}
