@@ -6,7 +6,7 @@ use firn_io::codec::Reader;
 
 use crate::Input;
 
-use firn_redis::types::rank_index::{CachedNodes, Limits, Node, RankIndex, Ranks, Storage};
+use firn_redis::storage::rank_index::{CachedNodes, Limits, Node, RankIndex, Ranks, Storage};
 
 const LIMITS: Limits = Limits {
     bucket_rows: 4,

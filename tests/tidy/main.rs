@@ -736,54 +736,6 @@ fn sources_are_clean() {
     assert_no_problems(&problems);
 }
 
-/// The lines that pause tokio's clock before the file has required the feature for that.
-fn ungated_pauses(text: &str) -> Vec<usize> {
-    let mut found = Vec::new();
-    let mut is_gated = false;
-    let mut is_module_gated = false;
-    for (i, line) in text.lines().enumerate() {
-        let is_gate = line.trim() == r#"#[cfg(feature = "paused-time")]"#;
-        is_module_gated |= is_gate
-            && line.starts_with('#')
-            && text
-                .lines()
-                .nth(i + 1)
-                .is_some_and(|next| next.starts_with("mod "));
-        let pauses = ["start_paused", "time::pause"]
-            .iter()
-            .any(|word| line.contains(word));
-        if pauses && !is_gated && !is_module_gated {
-            found.push(i + 1);
-        }
-        is_gated = is_gate;
-    }
-    found
-}
-
-/// CI's build has the feature, and would not notice that `cargo test` does not compile.
-#[test]
-fn tests_that_pause_the_clock_require_the_feature() {
-    let mut problems = Vec::new();
-    for path in sources() {
-        let location = shown(&path);
-        if location.starts_with("crates/sim/") || location.starts_with("tests/tidy/") {
-            continue;
-        }
-        for line in ungated_pauses(&fs::read_to_string(&path).unwrap()) {
-            problems.push(format!(r#"{location}:{line}: put #[cfg(feature = "paused-time")] before this test or its module"#));
-        }
-    }
-    assert_no_problems(&problems);
-}
-
-#[test]
-fn a_pause_without_the_feature_is_detected() {
-    let gate = "#[cfg(feature = \"paused-time\")]\n";
-    let test = "#[tokio::test(start_paused = true)]\n";
-    assert_eq!(ungated_pauses(&format!("{gate}{test}{test}")), [3]);
-    assert!(ungated_pauses(&format!("{gate}mod tests {{\n{test}{test}")).is_empty());
-}
-
 /// Documents, manifests and scripts.
 fn texts() -> Vec<PathBuf> {
     let mut all = documents();

@@ -8,7 +8,6 @@
 
 use std::sync::LazyLock;
 
-use crate::args::Args;
 use crate::commands::stream::{delete, entries, groups, info, trim};
 use crate::commands::{
     bitmap, firn, geo, hash, hash_expiry, hyperloglog, json, keys, lcs, list, memory_usage, search,
@@ -16,13 +15,15 @@ use crate::commands::{
 };
 use crate::context::Context;
 use crate::error::CommandResult;
-use crate::facts::Elements::{AfterFields, AfterKey, LastInTuples};
-use crate::facts::{Depth, Facts, Spread};
+use crate::import;
+use crate::object::{dump, restore};
 use crate::script::{
     library, {self},
 };
+use crate::spec::facts::Elements::{AfterFields, AfterKey, LastInTuples};
+use crate::spec::facts::{Depth, Facts, Spread};
 use crate::spec::{Command, DataCommand, DataHandler, ExecMode, Flags, KeyAccess, Table};
-use crate::{dump, import, objects};
+use crate::syntax::args::Args;
 
 // Wraps every handler in the permission check of its keys.
 macro_rules! commands {
@@ -204,7 +205,7 @@ commands! {
         "Serializes a value for RESTORE." dump::dump;
     "restore" -4 "write denyoom" Modify (1 1 1) "generic" "2.6.0"
         "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]"
-        "Creates a key from a DUMP payload of FirnDB or Redis." objects::restore,
+        "Creates a key from a DUMP payload of FirnDB or Redis." restore::restore,
         categories: &["dangerous"], depth: Depth::Metadata;
     "object|encoding" 3 "readonly" Read (2 2 1) "generic" "2.2.3" "key"
         "Returns the encoding that Redis would use for a value." keys::object_encoding,
@@ -731,7 +732,7 @@ mod tests {
     #[test]
     fn the_option_ch_requires_read_permission_in_any_position() {
         let reads = |line: &str| {
-            let words: crate::args::ArgBuffer = line.split(' ').collect();
+            let words: crate::syntax::args::ArgBuffer = line.split(' ').collect();
             let command = &COMMANDS.rows[usize::from(COMMANDS.row_of(words.args()).unwrap())];
             command
                 .uses(words.args())

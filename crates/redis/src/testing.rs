@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use firn_store::access::Caller;
 
+use crate::context::wait::Unblock;
 use crate::error::CommandError;
-use crate::local::Origin;
-use crate::multi::CommandList;
+use crate::execute::local::Origin;
 use crate::reply::ReplyBuffer;
+use crate::request::multi::CommandList;
 use crate::request::{CommandRequest, CommandResponse};
 use crate::state::Redis;
-use crate::wait::Unblock;
 
 pub(crate) const ADMIN: &Caller = &Caller::UNRESTRICTED;
 

@@ -32,7 +32,7 @@ use firn_service::access::rate_limit;
 use firn_service::error::Error;
 use firn_service::redis::context::CallStats;
 use firn_service::redis::event::{Event, notify};
-use firn_service::redis::prefetch::MAX_KEYS;
+use firn_service::redis::multi_get::MAX_KEYS;
 use firn_service::redis::reply::Proto;
 use firn_service::redis::spec::ExecMode;
 use firn_service::redis::table::COMMANDS;

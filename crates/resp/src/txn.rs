@@ -10,7 +10,7 @@
 use firn_service::redis::context::WatchedStream;
 use firn_service::redis::event::notify;
 use firn_service::redis::spec::ExecMode;
-use firn_service::redis::types::type_name;
+use firn_service::redis::storage::type_name;
 use firn_service::redis::{CommandRequest, Form, Watched};
 
 use crate::command::CommandHandler;

@@ -35,8 +35,10 @@ pub mod service;
 pub mod shard;
 mod temp_checkpoints;
 
-pub use firn_redis::key_counts::summary::KeySummary;
-pub use firn_redis::{chunk, maxmemory, message};
+pub use firn_redis::pubsub::message;
+pub use firn_redis::state::key_counts::summary::KeySummary;
+pub use firn_redis::state::maxmemory;
+pub use firn_redis::wire::chunk;
 pub use firn_store::access::Caller;
 pub use firn_store::{
     access, agreement, backend as store, backoff, budget, dedup, error, expiry, limits, range,
@@ -48,11 +50,5 @@ pub use service::{
 
 /// Ends the wait of a command, also on the node to which it was forwarded.
 pub mod forwarding {
-    pub use firn_redis::wait::Unblock;
-}
-
-/// A released path without items.
-#[doc(hidden)]
-pub mod data {
-    pub mod read {}
+    pub use firn_redis::context::wait::Unblock;
 }

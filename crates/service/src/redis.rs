@@ -1,11 +1,19 @@
 //! Redis commands, for front ends. They are implemented in [`firn_redis`].
 
+pub use firn_redis::commands::blocking;
+pub use firn_redis::context::{multi_get, wait};
+pub use firn_redis::execute::read_ahead;
+pub use firn_redis::kv_view::snapshot_dumper;
+pub use firn_redis::object::part;
+pub use firn_redis::pubsub::{event, recent_writes};
+pub use firn_redis::request::{self, multi};
+pub use firn_redis::spec::{self, facts};
+pub use firn_redis::state::{keyspace, parameters};
+pub use firn_redis::syntax::{args, databases, glob, hash_slot, number};
 pub use firn_redis::{
     CommandList, CommandRequest, CommandResponse, DATABASES, DataCommand, DataHandler, Dumped,
-    Form, Watched, args, blocking, database_name, databases, encode_published, encodings, error,
-    event, facts, glob, hash_slot, import, int, keyspace, multi, number, part, prefetch,
-    read_ahead, recent_writes, reply, request, script, search, snapshot_dumper, spec, table, types,
-    wait,
+    Form, Watched, database_name, encode_published, error, import, int, reply, script, search,
+    storage, table,
 };
 
 pub use crate::request::command::connection::ConnectionContext as Context;

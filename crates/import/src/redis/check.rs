@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use firn_io::clock::{Clock as _, SystemClock};
 
-use firn_redis::types::kind::is_type_name;
+use firn_redis::storage::kind::is_type_name;
 
 use crate::error::Result;
 use crate::redis::connection::Source;

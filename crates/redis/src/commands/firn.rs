@@ -9,16 +9,16 @@ use firn_store::range::{
     Bounds, bounds_of, span_of, {self},
 };
 
-use crate::args::{Args, integer};
 use crate::commands::keys::scan_range;
 use crate::commands::strings::Unit;
 use crate::context::Context;
 use crate::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
-use crate::event::notify;
-use crate::types::document::{Document, is_document};
-use crate::types::segments::{DAMAGED, Segmented, is_segmented};
+use crate::pubsub::event::notify;
+use crate::storage::document::{Document, is_document};
+use crate::storage::segments::{DAMAGED, Segmented, is_segmented};
+use crate::syntax::args::{Args, integer};
 
 pub(crate) const NOT_IN_MULTI: CommandError =
     command_error("ERR not allowed inside a transaction or script: run the command on its own");

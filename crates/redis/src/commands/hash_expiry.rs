@@ -1,18 +1,18 @@
 //! Commands for the expiry of hash fields.
 
-use crate::args::{Args, integer};
 use crate::commands::hash::{
     delete_if_all_expired, expiry_of, fetch, fetch_or_new, index_expiry, put, remove, store_with,
     stored, value_of, view,
 };
+use crate::commands::reply_limit::RepeatLimit;
 use crate::commands::strings::{Unit, int};
 use crate::context::Context;
 use crate::context::expired_fields::MAX_DELETED_FIELDS;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
-use crate::event::notify;
-use crate::reply_limit::RepeatLimit;
-use crate::types::hash::Fields;
-use crate::types::{Type, ttl_index};
+use crate::pubsub::event::notify;
+use crate::storage::hash::Fields;
+use crate::storage::{Type, ttl_index};
+use crate::syntax::args::{Args, integer};
 
 /// Exclusive upper bound of a field's expiry time, in Unix milliseconds.
 const MAX_EXPIRY_MS: u64 = 1 << 46;

@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 
 use firn_io::codec::get_u64;
 
-use crate::args::Args;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error};
-use crate::event::notify;
 use crate::meter::cost;
+use crate::pubsub::event::notify;
+use crate::syntax::args::Args;
 
 const REGISTERS: usize = 1 << 14;
 /// Hash bits that remain after the register index.

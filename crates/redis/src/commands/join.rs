@@ -7,14 +7,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use crate::args::{Args, integer};
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, WRONG_TYPE};
 use crate::meter::cost;
-use crate::types::cursor::{Cursor, PAGE_BYTES};
-use crate::types::hash::{Fields, read_row, row_of};
-use crate::types::zset::read_score;
-use crate::types::{Collection, Elements, Type, prefix_bounds};
+use crate::storage::cursor::{Cursor, PAGE_BYTES};
+use crate::storage::hash::{Fields, read_row, row_of};
+use crate::storage::zset::read_score;
+use crate::storage::{Collection, Elements, Type, prefix_bounds};
+use crate::syntax::args::{Args, integer};
 
 /// Redis keeps up to this many integers in an intset, which has them in numeric order.
 const MAX_INTSET_LEN: u64 = 512;

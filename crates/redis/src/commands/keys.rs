@@ -10,23 +10,24 @@ use firn_store::expiry::Expiry;
 use firn_store::range::{Bounds, EntryRef, Range, bounds_of, span_of};
 use firn_store::txn::scans::Examined;
 
-use crate::args::{Args, integer};
 use crate::commands::hash;
+use crate::commands::scan_options::{INVALID_CURSOR, PageOptions, write_page};
 use crate::commands::strings::{Unit, int};
 use crate::context::shard_reads::KeyScan;
 use crate::context::{Context, KeyEntry};
-use crate::databases::database_name;
 use crate::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
-use crate::event::notify;
-use crate::key_counts::MAX_EXACT_COUNT;
 use crate::meter::cost;
+use crate::object::encoding;
+use crate::pubsub::event::notify;
 use crate::reply::ReplyBuffer;
 use crate::reply::items::Items;
-use crate::scan_options::{INVALID_CURSOR, PageOptions, write_page};
-use crate::types::{Collection, type_name};
-use crate::{encoding, glob};
+use crate::state::key_counts::MAX_EXACT_COUNT;
+use crate::storage::{Collection, type_name};
+use crate::syntax::args::{Args, integer};
+use crate::syntax::databases::database_name;
+use crate::syntax::glob;
 
 const NO_SUCH_KEY: CommandError = command_error("ERR no such key");
 /// `RANDOMKEY` picks one of this many consecutive keys.

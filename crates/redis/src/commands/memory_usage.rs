@@ -1,12 +1,12 @@
 //! `MEMORY USAGE`: estimates the bytes of a key and its value, before compression.
 
-use crate::args::Args;
 use crate::commands::strings::int;
 use crate::context::{Context, KeyPart};
-use crate::data_types;
-use crate::data_types::descriptor::{ENTRY_OVERHEAD_BYTES, Sample};
 use crate::error::{CommandResult, SYNTAX};
-use crate::types::Collection;
+use crate::object::by_type;
+use crate::object::by_type::descriptor::{ENTRY_OVERHEAD_BYTES, Sample};
+use crate::storage::Collection;
+use crate::syntax::args::Args;
 
 /// Number of elements that are measured without `SAMPLES`.
 const DEFAULT_SAMPLES: u64 = 32;
@@ -34,7 +34,7 @@ pub(crate) fn memory_usage(s: &mut Context, args: Args<'_>) -> CommandResult {
         let collection = Collection::load(s, key, &found)?;
         let more = match collection.external() {
             Some(_) => {
-                data_types::of(collection.kind).subkey_bytes(s, collection, Sample::new(samples))?
+                by_type::of(collection.kind).subkey_bytes(s, collection, Sample::new(samples))?
             }
             None => collection.paged_bytes() as u64,
         };

@@ -1,6 +1,7 @@
 //! The Redis commands, one module per command group.
 
 pub(crate) mod bitmap;
+pub mod blocking;
 pub mod firn;
 pub(crate) mod geo;
 pub mod hash;
@@ -12,6 +13,8 @@ pub mod keys;
 pub(crate) mod lcs;
 pub(crate) mod list;
 pub(crate) mod memory_usage;
+pub(crate) mod reply_limit;
+pub mod scan_options;
 pub(crate) mod search;
 pub(crate) mod set;
 pub(crate) mod sort;

@@ -9,16 +9,16 @@ use firn_store::access::Right;
 use firn_store::range::bounds_of_span;
 use firn_store::store::overdue::FirstDeadline;
 
-use crate::args::Args;
 use crate::commands::json::meter::JsonMeter;
 use crate::commands::keys::scan_range;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, Fenced, command_error, command_error_with};
-use crate::event::notify;
+use crate::pubsub::event::notify;
 use crate::search::corpus::error_of;
 use crate::search::definitions::require_some_key;
 use crate::search::index::{Index, slices};
 use crate::search::{Source, Task};
+use crate::syntax::args::Args;
 
 const MAX_NAME_BYTES: usize = 1_024;
 /// `DD` deletes the documents in one transaction.

@@ -1,16 +1,16 @@
 //! Set commands.
 
-use crate::args::Args;
 use crate::commands::join::{Join, Joined, intset};
 use crate::commands::list::{count_of, counted_keys};
+use crate::commands::scan_options::{PageOptions, write_page};
 use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
-use crate::event::notify;
+use crate::pubsub::event::notify;
 use crate::reply::ReplyBuffer;
-use crate::scan_options::{PageOptions, write_page};
-use crate::types::Type;
-use crate::types::hash::Fields;
+use crate::storage::Type;
+use crate::storage::hash::Fields;
+use crate::syntax::args::Args;
 
 /// The error for a `numkeys` that exceeds the number of arguments.
 pub(crate) const TOO_MANY_KEYS: CommandError =

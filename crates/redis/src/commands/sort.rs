@@ -2,7 +2,6 @@
 
 use std::cmp::Ordering;
 
-use crate::args::Args;
 use crate::commands::hash::field_of;
 use crate::commands::strings::int;
 use crate::commands::zset::float;
@@ -10,13 +9,14 @@ use crate::context::{Context, max_request};
 use crate::error::{
     CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error, command_error_with,
 };
-use crate::event::notify;
 use crate::meter::cost;
+use crate::pubsub::event::notify;
 use crate::reply::ReplyBuffer;
-use crate::types::hash::Fields;
-use crate::types::list::{End, List};
-use crate::types::zset::{MemberRange, SortedSet};
-use crate::types::{Collection, Type};
+use crate::storage::hash::Fields;
+use crate::storage::list::{End, List};
+use crate::storage::zset::{MemberRange, SortedSet};
+use crate::storage::{Collection, Type};
+use crate::syntax::args::Args;
 
 /// Bytes that the shortest value takes in a reply.
 const REPLY_OVERHEAD_BYTES: usize = 6;

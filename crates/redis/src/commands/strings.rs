@@ -4,15 +4,15 @@ use std::ops::Range;
 
 use firn_store::expiry::Expiry;
 
-use crate::args::{Args, integer};
 use crate::context::{Context, KeyEntry, max_bulk, max_request};
 use crate::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
-use crate::event::notify;
 use crate::meter::cost;
-use crate::number::Parsed;
-use crate::string_value::StringEdit;
+use crate::pubsub::event::notify;
+use crate::storage::string_value::StringEdit;
+use crate::syntax::args::{Args, integer};
+use crate::syntax::number::Parsed;
 
 const TOO_LONG: CommandError =
     command_error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");

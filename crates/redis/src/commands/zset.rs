@@ -5,21 +5,21 @@ use std::ops::Bound;
 
 use smallvec::SmallVec;
 
-use crate::args::Args;
 use crate::commands::join::{Join, Joined, Scores};
 use crate::commands::list::{count_of, counted_keys, timeout};
+use crate::commands::scan_options::{PageOptions, write_page};
 use crate::commands::strings::int;
 use crate::context::Context;
+use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::event::notify;
 use crate::meter::cost;
+use crate::pubsub::event::notify;
 use crate::reply::{Proto, ReplyBuffer};
-use crate::scan_options::{PageOptions, write_page};
-use crate::types::hash::Fields;
-use crate::types::list::range_of;
-use crate::types::short_bytes::ShortBytes;
-use crate::types::zset::{MemberRange, SortedSet, read_score};
-use crate::wait::WaitKind;
+use crate::storage::hash::Fields;
+use crate::storage::list::range_of;
+use crate::storage::short_bytes::ShortBytes;
+use crate::storage::zset::{MemberRange, SortedSet, read_score};
+use crate::syntax::args::Args;
 
 /// A member and its score.
 pub(crate) type Member = (Vec<u8>, f64);

@@ -8,9 +8,9 @@ use firn_store::budget::{COUNTED_REPLY_BYTES, Usage};
 
 use super::pending::{PlainWrites, Unsynced};
 use super::{Context, KeyEntry};
+use crate::context::multi_get::Prefetch;
 use crate::error::Wait;
-use crate::prefetch::Prefetch;
-use crate::recent_writes::RecentWrites;
+use crate::pubsub::recent_writes::RecentWrites;
 
 /// What tells the work of a stream's consumers from other changes.
 #[derive(Clone, Copy, Debug)]

@@ -19,9 +19,9 @@ use firn_store::backend::expiry::RETRY_LIMIT;
 use firn_store::txn::job::Upkeep;
 
 use super::Context;
-use crate::args::ArgBuffer;
 use crate::error::{CommandResult, read_or_stop};
-use crate::event::Event;
+use crate::pubsub::event::Event;
+use crate::syntax::args::ArgBuffer;
 
 /// One step deletes at most this many expired fields of a hash. The background task deletes the others.
 pub(crate) const MAX_DELETED_FIELDS: usize = 1_000;

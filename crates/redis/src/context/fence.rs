@@ -14,9 +14,9 @@ use firn_store::backend::ScopedNamespace;
 use firn_store::range::{Bounds, span_of};
 
 use super::Context;
-use crate::args::Args;
 use crate::error::{CommandError, CommandResult, Fenced, FencedBy};
 use crate::spec::Command;
+use crate::syntax::args::Args;
 
 /// The state of the shard against which one step is checked.
 #[derive(Debug, Default)]

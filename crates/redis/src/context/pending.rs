@@ -16,7 +16,7 @@ use firn_store::expiry::Expiry;
 
 use super::Context;
 use crate::error::CommandResult;
-use crate::event::{Event, notify};
+use crate::pubsub::event::{Event, notify};
 
 /// The buffer of a larger batch is freed, because no budget counts what an idle connection keeps.
 const MAX_KEPT_BATCH_BYTES: usize = 128 << 10;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::event::Event;
-use crate::supervisor::Supervisor;
+use crate::context::supervisor::Supervisor;
+use crate::pubsub::event::Event;
 
 /// Maximum bytes that the scripts of one command or transaction may queue for `PUBLISH`, and separately for `MONITOR`
 /// and client-side caching.

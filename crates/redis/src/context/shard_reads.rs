@@ -18,8 +18,8 @@ use firn_store::range::{Bounds, EntryRef, bounds_of_span, span_of};
 use firn_store::txn::scans::Examined;
 
 use super::{Bytes, Context, KeyPart};
-use crate::chunk::Chunk;
 use crate::error::{CommandError, CommandResult};
+use crate::wire::chunk::Chunk;
 
 /// All stored entries within a span.
 #[derive(Debug)]

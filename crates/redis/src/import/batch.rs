@@ -15,7 +15,7 @@ use firn_io::codec::{Reader, put_bytes, put_varint_u64};
 use firn_rdb::payload::Payload;
 use firn_rdb::{Object, Version};
 
-use crate::args::ArgBuffer;
+use crate::syntax::args::ArgBuffer;
 
 /// The first byte of a batch. Records can be appended to it.
 pub const HEADER: [u8; 1] = [0xff];

@@ -15,8 +15,8 @@ use crate::commands::keys::scan_range;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
 use crate::import::page::{MAX_SCANNED_KEYS, Page};
-use crate::types::hash::Fields;
-use crate::types::ttl_index;
+use crate::storage::hash::Fields;
+use crate::storage::ttl_index;
 
 /// Held times, in Unix milliseconds. They stay below 2^46, the limit for hash fields.
 const HELD: Range<u64> = 1 << 45..(1 << 45) + (1 << 44);

@@ -54,17 +54,17 @@ pub use page::Page;
 pub use records::{Records, records};
 pub use state::{FENCED, NAMESPACE, OUT_OF_SEQUENCE, UNKNOWN_WRITER};
 
-use crate::args::{Args, integer};
 use crate::commands::search::is_redundant;
 use crate::context::Context;
-use crate::data_types::descriptor::BAD_DATA;
-use crate::databases::MAX_DATABASES;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::import::batch::{BatchReader, Record};
-use crate::objects;
+use crate::object::by_type::descriptor::BAD_DATA;
+use crate::object::restore;
 use crate::spec::{DataCommand, ExecMode};
-use crate::types::Type;
-use crate::types::hash::Fields;
+use crate::storage::Type;
+use crate::storage::hash::Fields;
+use crate::syntax::args::{Args, integer};
+use crate::syntax::databases::MAX_DATABASES;
 
 /// The error of `ROOM`.
 pub const NO_ROOM: &str = "FirnDB is above its size limit, and would refuse new data";
@@ -189,8 +189,8 @@ fn apply_records(s: &mut Context, batch: &[u8]) -> CommandResult {
                 } else if let Some(packed) = payload.packed_hash().filter(|_| !is_continuation) {
                     write_hash(s, key, packed, expiry, &mut buffers)?;
                 } else {
-                    let object = objects::decode(s, payload)?;
-                    objects::write(s, key, &object, expiry, is_continuation)?;
+                    let object = restore::decode(s, payload)?;
+                    restore::write(s, key, &object, expiry, is_continuation)?;
                 }
             }
             Record::Command(words) => {

@@ -16,7 +16,7 @@ use firn_store::txn::write_set::PendingWrite;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
 use crate::import::state::{self, NAMESPACE};
-use crate::types::{from_ordered, ordered};
+use crate::storage::{from_ordered, ordered};
 
 const SCAN_SUFFIX: &[u8] = b"c";
 

@@ -26,7 +26,7 @@ use crate::commands::keys::scan_range;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::import::page::{MAX_SCANNED_KEYS, Page};
-use crate::types::{from_ordered, ordered};
+use crate::storage::{from_ordered, ordered};
 
 /// The system namespace that holds the state of imports.
 pub const NAMESPACE: &str = "\u{1}import";

@@ -3,21 +3,21 @@
 use firn_store::access::Caller;
 use mlua::{MultiValue, Value};
 
-use crate::args::{Args, Span};
-use crate::blocking::{replica_wait_args, sync_wait_args};
+use crate::commands::blocking::{replica_wait_args, sync_wait_args};
 use crate::context::{CallOutcome, Context, max_request};
 use crate::error::{CommandError, CommandResult, OUT_OF_MEMORY, command_error, command_error_with};
-use crate::event::{Event, notify};
-use crate::facts::Facts;
-use crate::glob;
-use crate::message::{Message, RESERVED_MESSAGE};
+use crate::pubsub::event::{Event, notify};
+use crate::pubsub::message::{Message, RESERVED_MESSAGE};
 use crate::reply::{Proto, ReplyBuffer, double_text};
 use crate::script::flags::{self, Allowed};
 use crate::script::limits::{
     STOPPED, {self},
 };
-use crate::scripts::ScriptId;
+use crate::spec::facts::Facts;
 use crate::spec::{Command, DataCommand, ExecMode, Flags, KeyAccess};
+use crate::state::script_registry::ScriptId;
+use crate::syntax::args::{Args, Span};
+use crate::syntax::glob;
 
 /// The work of a command, in the units of [`limits::charge`].
 const COMMAND_WORK: usize = 10;

@@ -14,7 +14,6 @@ use std::rc::Rc;
 
 use mlua::{Function, Lua, RegistryKey, Table, Value, ffi, lua_State};
 
-use crate::args::Args;
 use crate::context::{Context, max_request};
 use crate::error::{CommandResult, command_error};
 use crate::script::call::{
@@ -28,7 +27,8 @@ use crate::script::reply::{
     Encoder, FieldNames, push_bytes, string_at, value_at, {self},
 };
 use crate::script::state::State;
-use crate::scripts::Kind;
+use crate::state::script_registry::Kind;
+use crate::syntax::args::Args;
 
 /// A function in Lua's registry. Valid for as long as the [`RegistryKey`] that it was made from.
 #[derive(Clone, Copy, Debug)]

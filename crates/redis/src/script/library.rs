@@ -14,16 +14,16 @@ use firn_rdb::payload::{
 use firn_store::backend::ScopedNamespace;
 use mlua::{Function, Lua, LuaString, RegistryKey, Table};
 
-use crate::args::Args;
 use crate::commands::keys::scan_range;
 use crate::context::{Context, max_bulk};
 use crate::error::{BAD_FOOTER, CommandError, CommandResult, command_error, command_error_with};
-use crate::glob;
 use crate::script::entry::{Callback, Task};
 use crate::script::flags::Flags;
 use crate::script::vm::{Vm, to_command_error};
 use crate::script::{keys_of, limits, vm};
-use crate::scripts::Kind;
+use crate::state::script_registry::Kind;
+use crate::syntax::args::Args;
+use crate::syntax::glob;
 
 const LIBRARIES: &str = "\u{1}functions";
 const BAD_NAME: CommandError = command_error(

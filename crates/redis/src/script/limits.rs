@@ -17,8 +17,8 @@ use std::time::Duration;
 use firn_io::clock::Clock;
 
 use crate::context::Context;
+use crate::context::supervisor::{KILLED, TIMEOUT, TOO_LONG};
 use crate::error::{CommandError, Wait, command_error};
-use crate::supervisor::{KILLED, TIMEOUT, TOO_LONG};
 
 /// Error that a library function raises once the script is stopped. The client gets the reason for the stop instead.
 pub(crate) const STOPPED: &str = "the script was stopped";

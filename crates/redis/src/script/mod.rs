@@ -45,7 +45,6 @@ use std::sync::Arc;
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 
-use crate::args::Args;
 use crate::commands::keys::scan_range;
 use crate::commands::strings::int;
 use crate::context::Context;
@@ -56,7 +55,8 @@ use crate::script::entry::Task;
 use crate::script::flags::{Allowed, Flags};
 pub use crate::script::vm::function_names;
 use crate::script::vm::{Compiled, Vm};
-use crate::scripts::{Generation, Kind, RECEIPT_SUFFIX, ScriptId};
+use crate::state::script_registry::{Generation, Kind, RECEIPT_SUFFIX, ScriptId};
+use crate::syntax::args::Args;
 
 /// The error of `SCRIPT KILL` and `FUNCTION KILL` if nothing runs.
 pub const NOT_BUSY: CommandError = command_error("NOTBUSY No scripts in execution right now.");

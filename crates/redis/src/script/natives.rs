@@ -25,7 +25,7 @@ use crate::script::pattern::{
 };
 use crate::script::state::State;
 use crate::script::struct_pack;
-use crate::scripts::ScriptId;
+use crate::state::script_registry::ScriptId;
 
 /// `redis.log` cuts a message at this length.
 const MAX_LOG_BYTES: usize = 4 << 10;

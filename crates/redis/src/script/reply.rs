@@ -11,13 +11,13 @@ use std::ffi::{CStr, c_int};
 
 use mlua::{Lua, RegistryKey, Value, ffi, lua_State};
 
-use crate::args::integer;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::reply::{Proto, ReplyBuffer};
 use crate::script::json::lua_error;
 use crate::script::limits::{
     OUT_OF_MEMORY, STOPPED, {self},
 };
+use crate::syntax::args::integer;
 
 /// Deepest nesting of tables in a reply.
 const MAX_DEPTH: usize = 100;

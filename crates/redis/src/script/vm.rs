@@ -20,8 +20,8 @@ use crate::script::natives::natives;
 use crate::script::reply::{Encoder, error_text, one_line};
 use crate::script::state::State;
 use crate::script::{interpreter, library};
-use crate::scripts::{Generation, Kind, ScriptId};
 use crate::spec::REDIS_VERSION;
+use crate::state::script_registry::{Generation, Kind, ScriptId};
 
 /// An interpreter whose heap is larger than this after a collection is dropped.
 const MAX_IDLE_HEAP_BYTES: usize = 16 << 20;

@@ -8,9 +8,9 @@ use firn_store::error::Error;
 use crate::commands::hash::{expiry_of, value_of};
 use crate::context::Context;
 use crate::error::CommandError;
-use crate::types::document::Document;
-use crate::types::hash::Fields;
-use crate::types::{Collection, Type};
+use crate::storage::document::Document;
+use crate::storage::hash::Fields;
+use crate::storage::{Collection, Type};
 
 /// The estimated CPU time to find the entries for each byte of a document, in nanoseconds.
 const WORK_PER_BYTE: usize = 30;

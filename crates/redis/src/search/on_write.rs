@@ -13,7 +13,7 @@ use crate::meter::cost;
 use crate::search::content::type_of;
 use crate::search::index::{Definitions, Index};
 use crate::search::planted::{self, Bug};
-use crate::types::Type;
+use crate::storage::Type;
 
 /// A key that a step has written or deleted, and an index that covers it.
 struct Changed<'a> {

@@ -15,10 +15,10 @@ use firn_store::budget::Usage;
 use firn_store::error::Result;
 
 use crate::context::Context;
-use crate::gc::Custody;
 use crate::search::corpus::{reader, unreadable};
 use crate::search::index::{Definitions, Index};
 use crate::state::Redis;
+use crate::storage::gc::Custody;
 
 /// A batch takes no further key once it has this many bytes.
 const MAX_BATCH_BYTES: usize = 256 << 10;

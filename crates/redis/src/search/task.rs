@@ -11,7 +11,6 @@ use firn_store::access::Right;
 use firn_store::error::Result;
 use firn_store::limits::check_reply_bytes;
 
-use crate::args::Args;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::search::corpus::{FULLY_BUILT, Source, StoredIndex, error_of};
@@ -19,6 +18,7 @@ use crate::search::definitions::require_some_key;
 use crate::search::index::{Index, slices};
 use crate::search::reply;
 use crate::state::Redis;
+use crate::syntax::args::Args;
 
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(60);
 /// An error repeats at most this much of a name.

@@ -11,7 +11,7 @@ use firn_store::txn::job::{Job, JobOptions, JobStep, Txn};
 
 use super::planted::{Bug, PLANTED};
 use super::{Swept, Upkeep};
-use crate::job::CommandJob;
+use crate::execute::job::CommandJob;
 use crate::state::Redis;
 use crate::testing::{ADMIN, call, redis, request_of, run};
 

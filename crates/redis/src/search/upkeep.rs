@@ -11,12 +11,12 @@ use firn_store::backend::find_namespace;
 use firn_store::error::Result;
 use firn_store::range::successor;
 
-use crate::gc::Custody;
 use crate::search::content::type_of;
 use crate::search::index::{INDEX, Index, encode_position, span_of};
 use crate::search::reindex::Reindexer;
 use crate::state::Redis;
-use crate::types::Type;
+use crate::storage::Type;
+use crate::storage::gc::Custody;
 
 /// A step looks at no more keys.
 const KEYS_PER_STEP: usize = if cfg!(test) { 4 } else { 1_024 };

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use firn_service::redis::encodings::Encodings;
 use firn_service::redis::glob;
+use firn_service::redis::parameters::Parameters;
 
 use crate::commands::CommandResult;
 use crate::notifications;
@@ -93,9 +93,9 @@ fn percentiles_text(s: &Session) -> String {
     words.join(" ")
 }
 
-/// Whether `name` is one of the service's `Encodings` parameters.
+/// Whether `name` is one of the service's `Parameters` parameters.
 fn is_encoding_parameter(s: &Session, name: &str) -> bool {
-    let mut all = s.service().redis().encodings().all();
+    let mut all = s.service().redis().parameters().all();
     all.any(|(known, _)| known == name)
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn config_get(s: &mut Session, args: Args<'_>) -> CommandResult {
     let mut found = parameters(s);
     let ignored = s.shared.ignored_parameters.lock().clone();
     found.extend(ignored);
-    let limits = s.service().redis().encodings().all();
+    let limits = s.service().redis().parameters().all();
     found.extend(limits.map(|(name, value)| (name, value.to_string())));
     let mut matching = Vec::new();
     for (name, value) in found {
@@ -157,13 +157,13 @@ const SETTERS: &[(&str, Setter)] = &[
 /// The parameters that `CONFIG SET` changes with an effect.
 pub(crate) fn effective_names() -> impl Iterator<Item = &'static str> {
     let own = SETTERS.iter().map(|(name, _)| *name);
-    own.chain(Encodings::effective_names())
+    own.chain(Parameters::effective_names())
 }
 
 /// The parameters that `CONFIG SET` only stores.
 pub(crate) fn ignored_names() -> impl Iterator<Item = &'static str> {
     let own = IGNORED_PARAMETERS.iter().map(|(name, _)| *name);
-    own.chain(Encodings::ignored_names())
+    own.chain(Parameters::ignored_names())
 }
 
 fn set_fallback_masters(value: &[u8]) -> Checked {
@@ -230,7 +230,7 @@ fn set_slow_log_len(value: &[u8]) -> Checked {
     Ok(Box::new(move |s| s.shared.slow_log.set_max_len(len)))
 }
 
-/// Checks a value of one of the service's `Encodings` parameters.
+/// Checks a value of one of the service's `Parameters` parameters.
 fn set_numeric(name: &str, value: &[u8]) -> Checked {
     let value = if SIGNED.contains(&name) {
         number(value)?
@@ -242,9 +242,11 @@ fn set_numeric(name: &str, value: &[u8]) -> Checked {
     };
     let name = name.to_owned();
     Ok(Box::new(move |s| {
-        let encodings = s.service().redis().encodings();
-        encodings.set(&name, value);
-        s.shared.trackers.set_max_keys(encodings.max_tracked_keys());
+        let parameters = s.service().redis().parameters();
+        parameters.set(&name, value);
+        s.shared
+            .trackers
+            .set_max_keys(parameters.max_tracked_keys());
     }))
 }
 

@@ -5,7 +5,7 @@
 
 use firn_service::redis::Watched;
 use firn_service::redis::args::ArgBuffer;
-use firn_service::redis::prefetch::MAX_KEYS;
+use firn_service::redis::multi_get::MAX_KEYS;
 use firn_service::redis::spec::ExecMode;
 
 use super::Session;

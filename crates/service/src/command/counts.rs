@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use firn_redis::commands::keys::random_key;
 use firn_redis::error::CommandError;
-use firn_redis::key_counts::summary::KeySummary;
+use firn_redis::state::key_counts::summary::KeySummary;
 use firn_redis::table::COMMANDS;
 use firn_redis::{Context, Redis, database_name};
 use firn_replica::shard::{Blocker, ShardView, Span};

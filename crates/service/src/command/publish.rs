@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_redis::Redis;
-use firn_redis::event::Event;
-use firn_redis::message::Message;
+use firn_redis::pubsub::event::Event;
+use firn_redis::pubsub::message::Message;
 use firn_redis::wire::{
     decode_published, encode_published, {self},
 };

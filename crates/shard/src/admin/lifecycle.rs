@@ -10,7 +10,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::shards::{Candidate, Invitation, ShardNode, ShardStatus};
 use firn_engine::{ScanOptions, SeqNo, formats};
-use firn_redis::message::UPGRADE_FOR_SHARDS;
+use firn_redis::pubsub::message::UPGRADE_FOR_SHARDS;
 use firn_replica::shard::rows::CATALOG_NAMESPACE;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{Causes, Identity, NamespaceKind, ShardId, Step};

@@ -7,7 +7,7 @@ use firn_api::code::Code;
 use firn_api::http::NamespaceBody;
 use firn_api::shards::{ShardNode, ShardRange, ShardStatus, ShardSummary};
 use firn_api::text::percent_encode;
-use firn_redis::keyspace::MAX_WAIT;
+use firn_redis::state::keyspace::MAX_WAIT;
 use firn_replica::shard::ShardId;
 use firn_replica::{NodeId, wire_struct};
 use firn_store::access::Caller;

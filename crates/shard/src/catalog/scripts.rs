@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_redis::scripts::{ScriptId, receipt_key};
+use firn_redis::state::script_registry::{ScriptId, receipt_key};
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_store::error::Result;
 use tokio::time::timeout;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_engine::{Change, Namespace, ReadSet, ScanOptions, SeqNo};
-use firn_redis::chunk::{Chunk, Demand};
-use firn_redis::types::unfinished::Registration;
+use firn_redis::storage::unfinished::Registration;
+use firn_redis::wire::chunk::{Chunk, Demand};
 use firn_replica::shard::{Blocker, ShardView, Span};
 use firn_replica::wire_struct;
 use firn_store::backend::cold::{Depth, read_overlapped};

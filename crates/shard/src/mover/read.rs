@@ -13,7 +13,7 @@ use firn_api::text::percent_encode;
 use firn_engine::key::NamespaceId;
 use firn_engine::{Db, Namespace, Scan, ScanOptions, SeqNo, Snapshot, WriteBatch};
 use firn_redis::commands::hash::{expiry_of, with_expiry};
-use firn_redis::types::{Collection, Elements, hash, read_prefix, transfer, ttl_index};
+use firn_redis::storage::{Collection, Elements, hash, read_prefix, transfer, ttl_index};
 use firn_replica::planted::{
     Bug, {self},
 };

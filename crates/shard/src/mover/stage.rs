@@ -39,7 +39,7 @@ use firn_engine::key::Kind;
 use firn_engine::watch::Step as FeedStep;
 use firn_engine::{Change, Condition, KeptChanges, ScanOptions, SeqNo, Watch, WatchOptions};
 use firn_redis::commands::hash::expiry_of;
-use firn_redis::types::{Collection, hash, ttl_index, unfinished};
+use firn_redis::storage::{Collection, hash, ttl_index, unfinished};
 use firn_replica::shard::{ShardId, Span};
 use firn_store::backend::read_error;
 use firn_store::error::{Error, Result};

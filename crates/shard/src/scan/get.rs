@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use firn_engine::Entry;
 use firn_io::codec::put_bytes;
-use firn_redis::content::{Content, get_content};
-use firn_redis::typed_values::require_content;
+use firn_redis::kv_view::collections::require_content;
+use firn_redis::kv_view::content::{Content, get_content};
 use firn_replica::planted::{
     Bug, {self},
 };

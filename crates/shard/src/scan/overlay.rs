@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use firn_engine::batch::Operation;
 use firn_engine::key::{Kind, NamespaceId};
-use firn_redis::snapshot_dumper::SnapshotDumper;
+use firn_redis::kv_view::snapshot_dumper::SnapshotDumper;
 use firn_replica::shard::operations::deleted_span;
 use firn_replica::shard::{ShardState, Span, SpanMap, TxnId};
 use firn_store::access::Caller;

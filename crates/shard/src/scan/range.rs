@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::Namespace;
-use firn_redis::chunk::{Chunk, Demand};
-use firn_redis::part::NextPart;
-use firn_redis::typed_values::Detail;
+use firn_redis::kv_view::collections::Detail;
+use firn_redis::object::part::NextPart;
+use firn_redis::wire::chunk::{Chunk, Demand};
 use firn_replica::planted::{
     Bug, {self},
 };

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use firn_engine::ScanOptions;
-use firn_redis::chunk::{Chunk, Demand};
-use firn_redis::part::NextPart;
-use firn_redis::typed_values::{Detail, TypedValues};
-use firn_redis::types::segments::is_segmented;
-use firn_redis::types::type_name;
+use firn_redis::kv_view::collections::{Detail, TypedValues};
+use firn_redis::object::part::NextPart;
+use firn_redis::storage::segments::is_segmented;
+use firn_redis::storage::type_name;
+use firn_redis::wire::chunk::{Chunk, Demand};
 use firn_replica::shard::{Span, TxnId};
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::wire_struct;

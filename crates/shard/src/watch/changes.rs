@@ -6,7 +6,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::batch::BatchReader;
 use firn_engine::{Change, Db, SeqNo, Watch, WatchBatch, WatchEvent};
-use firn_redis::typed_values::typed_value;
+use firn_redis::kv_view::collections::typed_value;
 use firn_replica::planted::{
     Bug, {self},
 };

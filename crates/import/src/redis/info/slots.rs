@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use firn_redis::hash_slot::{SLOTS, slot_of};
+use firn_redis::syntax::hash_slot::{SLOTS, slot_of};
 use serde::{Deserialize, Serialize};
 
 /// How many ranges a message shows.

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use firn_json::{Kind, Layout, Meter, Number, NumberEquality, Path, Printer, Value};
 use firn_store::budget::Usage;
 
-use crate::args::Args;
 use crate::commands::json::meter::JsonMeter;
 use crate::commands::json::selection::{DEFAULT_PATH, NO_KEY, Selection, no_path, optional_path};
 use crate::commands::strings::int;
@@ -13,7 +12,8 @@ use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX};
 use crate::meter::cost;
 use crate::reply::{Proto, ReplyBuffer};
-use crate::types::document::{Document, is_document};
+use crate::storage::document::{Document, is_document};
+use crate::syntax::args::Args;
 
 /// Prints what a path finds: an array, or else the first value. Returns `false` if that does not exist.
 fn print(

@@ -3,11 +3,11 @@
 use firn_json::{Kind, Meter, Path, Text, Value};
 use firn_store::access::Right;
 
-use crate::args::Args;
 use crate::commands::json::meter::JsonMeter;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::reply::ReplyBuffer;
+use crate::syntax::args::Args;
 
 pub(super) const NO_KEY: CommandError =
     command_error("ERR could not perform this operation on a key that doesn't exist");

@@ -1,13 +1,13 @@
 //! `XDEL`, `XDELEX` and `XACKDEL`: deleting entries by ID.
 
-use crate::args::{Args, integer};
 use crate::commands::stream::Stream;
 use crate::commands::stream::group::Group;
 use crate::commands::stream::id::Id;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
-use crate::event::notify;
 use crate::meter::cost;
+use crate::pubsub::event::notify;
+use crate::syntax::args::{Args, integer};
 
 /// The replies of `XDELEX` and `XACKDEL` for one ID.
 const NOT_FOUND: i64 = -1;

@@ -2,16 +2,16 @@
 
 use smallvec::SmallVec;
 
-use crate::args::{ArgBuffer, Args};
+use crate::commands::reply_limit::RepeatLimit;
 use crate::commands::stream::id::Id;
 use crate::commands::stream::trim::Trim;
 use crate::commands::stream::{Entry, Stream, write_entries};
 use crate::commands::strings::int;
 use crate::context::Context;
+use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
-use crate::event::notify;
-use crate::reply_limit::RepeatLimit;
-use crate::wait::WaitKind;
+use crate::pubsub::event::notify;
+use crate::syntax::args::{ArgBuffer, Args};
 
 /// The id of a new entry.
 fn new_id(s: &Context, text: &[u8], last: Id) -> Result<Id, CommandError> {

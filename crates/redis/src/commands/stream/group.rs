@@ -14,7 +14,7 @@ use crate::commands::stream::id::Id;
 use crate::commands::stream::{Stream, tagged_subkey};
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
-use crate::types::prefix_bounds;
+use crate::storage::prefix_bounds;
 
 /// Number of uncounted pending entries that one write adds to the counters.
 const COUNT_STEP: usize = 1_000;

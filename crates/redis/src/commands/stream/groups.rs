@@ -1,17 +1,17 @@
 //! Consumer groups: each entry is delivered to one consumer of a group, which acknowledges it after processing.
 
-use crate::args::Args;
+use crate::commands::reply_limit::RepeatLimit;
 use crate::commands::stream::entries::{ReadOptions, write_streams};
 use crate::commands::stream::group::{Group, Pending};
 use crate::commands::stream::id::Id;
 use crate::commands::stream::{Entry, Stream, size_of_entries, size_of_fields, write_entries};
 use crate::commands::strings::int;
 use crate::context::Context;
+use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::event::notify;
+use crate::pubsub::event::notify;
 use crate::reply::{Proto, ReplyBuffer};
-use crate::reply_limit::RepeatLimit;
-use crate::wait::WaitKind;
+use crate::syntax::args::Args;
 
 /// The default `COUNT` of `XAUTOCLAIM`.
 const DEFAULT_CLAIM_COUNT: u64 = 100;

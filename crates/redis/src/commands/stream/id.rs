@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use crate::args::Args;
 use crate::error::{CommandError, command_error};
-use crate::types::short_bytes::{ShortBytes, concat};
-use crate::types::{from_ordered, ordered};
+use crate::storage::short_bytes::{ShortBytes, concat};
+use crate::storage::{from_ordered, ordered};
+use crate::syntax::args::Args;
 
 const INVALID: CommandError =
     command_error("ERR Invalid stream ID specified as stream command argument");

@@ -41,9 +41,9 @@ use crate::commands::stream::id::Id;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
 use crate::reply::ReplyBuffer;
-use crate::types::short_bytes::{ShortBytes, push_varint};
-use crate::types::stream::Ordered;
-use crate::types::{Collection, Type};
+use crate::storage::short_bytes::{ShortBytes, push_varint};
+use crate::storage::stream::Ordered;
+use crate::storage::{Collection, Type};
 
 /// Minimum number of entries for which a range delete is used.
 const MIN_RANGE_DELETE_ROWS: u64 = 64;

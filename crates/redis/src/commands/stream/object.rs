@@ -9,9 +9,9 @@ use crate::commands::stream::group::{Group, Pending};
 use crate::commands::stream::id::Id;
 use crate::commands::stream::{Stream, read_fields, size_of_fields};
 use crate::context::Context;
-use crate::data_types::descriptor::BAD_DATA;
 use crate::error::{CommandError, CommandResult};
-use crate::part::{PartSize, StreamPosition};
+use crate::object::by_type::descriptor::BAD_DATA;
+use crate::object::part::{PartSize, StreamPosition};
 
 fn pair(id: Id) -> (u64, u64) {
     (id.ms, id.seq)

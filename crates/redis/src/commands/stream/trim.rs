@@ -1,13 +1,13 @@
 //! Trimming of streams, by `XTRIM` and `XADD`.
 
-use crate::args::Args;
 use crate::commands::stream::Stream;
 use crate::commands::stream::delete::References;
 use crate::commands::stream::id::Id;
 use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
-use crate::event::notify;
+use crate::pubsub::event::notify;
+use crate::syntax::args::Args;
 
 /// Number of IDs that are read at once when entries are removed one by one.
 const PAGE_IDS: u64 = 256;
@@ -98,7 +98,7 @@ impl Trim {
         let Some(keep) = self.keep else {
             return Ok(0);
         };
-        let node_entries = s.redis().encodings().stream_node_entries().max(1);
+        let node_entries = s.redis().parameters().stream_node_entries().max(1);
         let max = match self.limit {
             None if self.is_approximate => node_entries.saturating_mul(DEFAULT_LIMIT_NODES),
             None | Some(0) => u64::MAX,
@@ -140,7 +140,7 @@ fn whole_nodes(
     let by_count = (already_removed.saturating_add(excess) / node_entries * node_entries)
         .saturating_sub(already_removed);
     let rest = excess - by_count;
-    let node_bytes = s.redis().encodings().stream_node_bytes();
+    let node_bytes = s.redis().parameters().stream_node_bytes();
     // Measuring the `rest` entries takes a scan. `XADD` does that only if their number is a power of two, or if that
     // many entries of the new one's size would fill a node.
     let may_fill = |bytes: u64| rest.is_power_of_two() || rest.saturating_mul(bytes) >= node_bytes;

@@ -11,7 +11,7 @@ use firn_store::backend::history::has_change;
 use super::{ENTRY_TAG, Stream};
 use crate::context::{Context, KeyEntry, Watched};
 use crate::error::CommandError;
-use crate::types::{Collection, Elements};
+use crate::storage::{Collection, Elements};
 
 impl Stream {
     /// Covers the entries of a small stream. A large one that was created again has another ID.

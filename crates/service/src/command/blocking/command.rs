@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_redis::args::Args;
+use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
-use firn_redis::event::{Event, notify};
+use firn_redis::pubsub::event::{Event, notify};
 use firn_redis::request::{Blocked, Blocking};
-use firn_redis::wait::Unblock;
+use firn_redis::syntax::args::Args;
 use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
 use firn_store::access::Caller;
 use tokio::sync::mpsc;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_engine::{SelectPart, SeqNo};
-use firn_redis::chunk::Demand;
 use firn_redis::context::shard_reads::{KeyScan, Page, span_of_prefix};
 use firn_redis::context::{
     KeyEntry, KeyPart, {self},
 };
-use firn_redis::types::Collection;
+use firn_redis::storage::Collection;
+use firn_redis::wire::chunk::Demand;
 use firn_replica::shard::{ShardId, Span};
 use firn_shard::commit::owner::{Stored, SubkeysCall};
 use firn_store::backend::ScopedNamespace;

@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::hash::BuildHasher as _;
 use std::sync::{Arc, Weak};
 
-use firn_redis::detached::Coordinated;
-use firn_redis::wait::Unblock;
+use firn_redis::context::wait::Unblock;
+use firn_redis::execute::detached::Coordinated;
 use firn_redis::{CommandRequest, CommandResponse, database_name};
 use firn_store::access::Caller;
 use firn_store::error::unacknowledged;

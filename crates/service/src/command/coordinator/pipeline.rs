@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use firn_redis::detached::Coordinated;
+use firn_redis::context::wait::Unblock;
+use firn_redis::execute::detached::Coordinated;
 use firn_redis::request::AttemptResult;
-use firn_redis::wait::Unblock;
 use firn_redis::{CommandRequest, CommandResponse};
 use firn_replica::shard::ShardId;
 use firn_store::access::Caller;

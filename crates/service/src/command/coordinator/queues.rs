@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Weak;
 
 use firn_redis::CommandResponse;
-use firn_redis::detached::Coordinated;
 use firn_redis::error::CommandError;
+use firn_redis::execute::detached::Coordinated;
 use firn_replica::shard::ShardId;
 use tokio::sync::oneshot;
 

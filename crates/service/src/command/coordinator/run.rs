@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_redis::detached::{Attempted, Coordinated, Unvalidated};
+use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, Fenced};
+use firn_redis::execute::detached::{Attempted, Coordinated, Unvalidated};
 use firn_redis::spec::ExecMode;
-use firn_redis::wait::Unblock;
 use firn_redis::{CommandResponse, database_name};
 use firn_replica::planted::{
     Bug, {self},

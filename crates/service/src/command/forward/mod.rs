@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
-use firn_redis::local::Origin;
-use firn_redis::multi::CommandList;
+use firn_redis::execute::local::Origin;
+use firn_redis::request::multi::CommandList;
 use firn_redis::request::{AttemptResult, CommandRequest, CommandResponse, Delivery, Form};
-use firn_redis::wait::Unblock;
 use firn_redis::{Redis, wire};
 use firn_replica::receipts::SETTLE_LIMIT;
 use firn_store::Store;

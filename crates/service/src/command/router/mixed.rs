@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, WRONG_TYPE};
 use firn_redis::reply::FLUSH_BYTES;
-use firn_redis::wait::Unblock;
 use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
 use firn_replica::shard::ShardId;
 use firn_store::access::{Caller, Right};

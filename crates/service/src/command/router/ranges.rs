@@ -1,13 +1,13 @@
 //! `KEYS`, `SCAN`, `FIRN.RANGE` and `FIRN.PREFIX` over shards. Each reply is from one instant.
 
 use firn_redis::Context;
-use firn_redis::args::Args;
 use firn_redis::commands::firn::{parse_page, write_entries};
 use firn_redis::commands::keys::scan_bounds;
+use firn_redis::commands::scan_options::{PageOptions, write_page};
 use firn_redis::context::max_request;
 use firn_redis::error::{CommandError, CommandResult, command_error_with};
-use firn_redis::glob::{Matcher, literal_prefix};
-use firn_redis::scan_options::{PageOptions, write_page};
+use firn_redis::syntax::args::Args;
+use firn_redis::syntax::glob::{Matcher, literal_prefix};
 use firn_replica::shard::Span;
 use firn_store::access::Caller;
 use firn_store::error::Result;

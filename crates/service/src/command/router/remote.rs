@@ -10,10 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::SeqNo;
+use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, Fenced, FencedBy};
-use firn_redis::local::Origin;
+use firn_redis::execute::local::Origin;
 use firn_redis::request::{AttemptResult, Blocking, CommandRequest, CommandResponse, Delivery};
-use firn_redis::wait::Unblock;
 use firn_redis::{Watched, wire};
 use firn_replica::planted::{
     Bug, {self},

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_redis::args::Args;
+use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, FencedBy};
-use firn_redis::facts::Spread;
-use firn_redis::wait::Unblock;
+use firn_redis::spec::facts::Spread;
+use firn_redis::syntax::args::Args;
 use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, ShardState, rows};

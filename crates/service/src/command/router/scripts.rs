@@ -8,10 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_redis::args::{ArgBuffer, Args};
 use firn_redis::import::batch;
 use firn_redis::reply::ReplyBuffer;
-use firn_redis::scripts::{Kind, ScriptId};
+use firn_redis::state::script_registry::{Kind, ScriptId};
+use firn_redis::syntax::args::{ArgBuffer, Args};
 use firn_redis::table::COMMANDS;
 use firn_redis::{CommandList, CommandRequest, CommandResponse, DataCommand, Form};
 use firn_replica::wire_enum;

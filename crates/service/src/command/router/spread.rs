@@ -14,10 +14,10 @@ use firn_redis::context::{
     KeyEntry, WriteSet, {self},
 };
 use firn_redis::error::{CommandError, CommandResult};
-use firn_redis::event::notify;
-use firn_redis::facts::Spread;
+use firn_redis::pubsub::event::notify;
 use firn_redis::script::NOT_BUSY;
 use firn_redis::search::Task;
+use firn_redis::spec::facts::Spread;
 use firn_redis::table::COMMANDS;
 use firn_redis::{CommandRequest, CommandResponse, Context, Form};
 use firn_store::access::Caller;

@@ -4,9 +4,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::request::{CommandRequest, CommandResponse};
-use firn_redis::wait::Unblock;
 use firn_store::waiting::as_write;
 
 use crate::service::{Core, Service};

@@ -1,7 +1,7 @@
 //! Background deletion of expired hash fields.
 //!
 //! A command deletes the expired fields that it meets. For the others, the TTL index
-//! ([`firn_redis::types::ttl_index`]) is scanned ten times a second, in a cluster by the leader. A crash between
+//! ([`firn_redis::storage::ttl_index`]) is scanned ten times a second, in a cluster by the leader. A crash between
 //! deleting a field and deleting its index entry is harmless: the field is checked again.
 //!
 //! On a sharded store a pass takes only the entries of keys that its shard owns and may write. The others stay: an
@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 
 use firn_engine::types::NamespaceId;
 use firn_engine::{Durability, ScanOptions};
-use firn_redis::gc::Custody;
-use firn_redis::types::ttl_index;
+use firn_redis::storage::gc::Custody;
+use firn_redis::storage::ttl_index;
 use firn_store::access::{Caller, Scope};
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::Batch;

@@ -6,7 +6,7 @@ use firn_api::code::Code;
 use firn_engine::types::NamespaceId;
 use firn_engine::{Error as EngineError, ScanOptions};
 use firn_redis::import;
-use firn_redis::types::ttl_index;
+use firn_redis::storage::ttl_index;
 use firn_store::access::{Caller, USERS};
 use firn_store::dedup::REPLY_NAMESPACE;
 use firn_store::error::{Error, Result};

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_redis::local::Origin;
-use firn_redis::message::{RELAYED, UPGRADE_FOR_SHARDS};
+use firn_redis::context::wait::Unblock;
+use firn_redis::execute::local::Origin;
+use firn_redis::pubsub::message::{RELAYED, UPGRADE_FOR_SHARDS};
 use firn_redis::request::{AttemptResult, CommandResponse};
-use firn_redis::wait::Unblock;
 use firn_redis::wire::{
     Header, {self},
 };

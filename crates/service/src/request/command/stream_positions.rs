@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use firn_redis::args::ArgBuffer;
 use firn_redis::error::CommandError;
+use firn_redis::syntax::args::ArgBuffer;
 use firn_redis::table::COMMANDS;
 use firn_redis::{CommandList, CommandRequest};
 use firn_store::access::Caller;

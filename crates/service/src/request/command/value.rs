@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_engine::Durability;
-use firn_redis::args::ArgBuffer;
 use firn_redis::context::Context;
 use firn_redis::error::CommandError;
-use firn_redis::multi::CommandList;
 use firn_redis::reply::Proto;
 use firn_redis::request::CommandRequest;
+use firn_redis::request::multi::CommandList;
+use firn_redis::syntax::args::ArgBuffer;
 use firn_redis::table::COMMANDS;
 use firn_store::error::{Error, Result};
 

@@ -1,0 +1,132 @@
+//! What blocking commands such as `BLPOP` declare about their wait. The executor keeps the queues
+//! ([`firn_store::txn`]).
+//!
+//! A blocking command calls `Context::wait_if_null` and replies null if it finds no data. Inside a transaction or
+//! script, and for front ends that do not wait, that reply is final.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::context::Context;
+use crate::context::wait::{WaitKind, WaitSpec};
+use crate::error::{CommandError, CommandResult, NOT_AN_INTEGER, command_error};
+use crate::reply::Proto;
+use crate::state::Redis;
+use crate::storage::type_name;
+use crate::syntax::args::{Args, integer};
+
+/// Longer timeouts are treated as none.
+const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// Parses a timeout in milliseconds.
+///
+/// # Errors
+/// The text is not an integer, or is negative.
+pub fn timeout_ms(text: &[u8]) -> Result<u64, CommandError> {
+    let ms = integer(text).ok_or(command_error(
+        "ERR timeout is not an integer or out of range",
+    ))?;
+    u64::try_from(ms).map_err(|_| command_error("ERR timeout is negative"))
+}
+
+/// Parses the arguments of `WAIT`: the number of replicas, and the timeout in milliseconds.
+///
+/// # Errors
+/// An argument is malformed.
+pub fn replica_wait_args(args: Args<'_>) -> Result<(i64, u64), CommandError> {
+    let replicas = integer(args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    Ok((replicas, timeout_ms(args.get(2))?))
+}
+
+/// Checks the arguments of `WAITAOF`.
+///
+/// # Errors
+/// An argument is malformed or out of range.
+pub fn sync_wait_args(args: Args<'_>) -> CommandResult {
+    let local = integer(args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    if !(0..=1).contains(&local) {
+        return Err(command_error(
+            "ERR value is out of range, value must between 0 and 1",
+        ));
+    }
+    if integer(args.get(2)).is_none_or(|replicas| replicas < 0) {
+        return Err(command_error("ERR value is out of range, must be positive"));
+    }
+    timeout_ms(args.get(3)).map(drop)
+}
+
+impl Context {
+    /// Declares that the running command waits for `keys` if it replies null. A timeout of zero never ends.
+    pub(crate) fn wait_if_null(&mut self, kind: WaitKind, keys: Args<'_>, timeout_seconds: f64) {
+        if self.is_nested() {
+            return;
+        }
+        let timeout = Duration::try_from_secs_f64(timeout_seconds.max(0.001)).ok();
+        let timeout = timeout.filter(|timeout| timeout_seconds > 0.0 && *timeout < MAX_TIMEOUT);
+        self.wait = Some(WaitSpec {
+            kind,
+            keys: keys.iter().map(<[u8]>::to_vec).collect(),
+            timeout: timeout.unwrap_or(Duration::MAX),
+            ends_at_ms: None,
+            retry_with: None,
+        });
+    }
+
+    /// Takes the wait of the last command, if it declared one and its reply, which begins at `reply_at`, is null.
+    pub fn take_wait(&mut self, reply_at: usize) -> Option<WaitSpec> {
+        let is_null = matches!(
+            self.out.bytes.get(reply_at..),
+            Some(b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
+        );
+        self.wait.take().filter(|_| is_null)
+    }
+
+    /// Handles the error of a command that had already blocked. On `Ok` it has replied null, and keeps waiting.
+    pub(crate) fn after_wakeup(&mut self, error: CommandError) -> CommandResult {
+        let (CommandError::Error(text), Some(wait)) = (&error, &self.wait) else {
+            return Err(error);
+        };
+        let is_wrong_type = text.starts_with("WRONGTYPE");
+        let kind = wait.kind;
+        let first_key = wait.keys.first().cloned().unwrap_or_default();
+        let first_type = self
+            .view_metadata(&first_key)?
+            .map(|found| type_name(&found.value, found.is_typed));
+        match kind {
+            // Keep waiting if the source has the wrong type, because it may become a list again. A destination of the
+            // wrong type fails the command.
+            WaitKind::Move if is_wrong_type && first_type != Some("list") => match self.out.proto {
+                Proto::V2 => self.out.null(),
+                Proto::V3 => self.out.null_array(),
+            },
+            WaitKind::Pop | WaitKind::Read if is_wrong_type => self.out.null_array(),
+            // `XREADGROUP` gets the error of a new call, `NOGROUP` or `WRONGTYPE`: its group has gone with the stream.
+            _ => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+/// Counts a client as blocked until it is dropped.
+#[derive(Debug)]
+pub struct BlockedClient(Arc<Redis>);
+
+impl Drop for BlockedClient {
+    fn drop(&mut self) {
+        self.0.blocked_clients.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Redis {
+    /// Counts a client of this server as blocked.
+    pub fn count_blocked(self: &Arc<Self>) -> BlockedClient {
+        self.blocked_clients.fetch_add(1, Ordering::Relaxed);
+        BlockedClient(Arc::clone(self))
+    }
+
+    /// The number of this server's clients that are blocked.
+    pub fn waiting_clients(&self) -> usize {
+        self.blocked_clients.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,62 @@
+//! The wait that a blocking command declares.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use crate::syntax::args::ArgBuffer;
+
+/// What a blocking command does with the data that it waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WaitKind {
+    /// Takes elements of a list or sorted set.
+    Pop,
+    /// Moves an element to another list.
+    Move,
+    /// Reads a stream.
+    Read,
+    /// Reads a stream as a consumer of a group.
+    ReadGroup,
+}
+
+/// The parsed wait of a blocking command.
+#[derive(Debug)]
+pub struct WaitSpec {
+    pub(crate) kind: WaitKind,
+    pub(crate) keys: Vec<Vec<u8>>,
+    /// [`Duration::MAX`] if the wait has no timeout.
+    pub timeout: Duration,
+    /// When one of the keys expires, if the command must then fail, in Unix milliseconds.
+    pub(crate) ends_at_ms: Option<u64>,
+    /// The arguments for later runs, if they differ: `XREAD` replaces each `$` by the stream's last ID.
+    pub retry_with: Option<ArgBuffer>,
+}
+
+/// Ends the wait of a blocking command. Once it is set, it stays set.
+#[derive(Debug, Default)]
+pub struct Unblock {
+    is_set: AtomicBool,
+    changed: Notify,
+}
+
+impl Unblock {
+    /// Ends the wait.
+    pub fn set(&self) {
+        self.is_set.store(true, Ordering::SeqCst);
+        self.changed.notify_waiters();
+    }
+
+    /// Whether the wait must end.
+    pub fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::SeqCst)
+    }
+
+    /// Resolves when the wait must end.
+    pub async fn wait(&self) {
+        let changed = self.changed.notified();
+        if !self.is_set() {
+            changed.await;
+        }
+    }
+}

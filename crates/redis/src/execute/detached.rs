@@ -1,0 +1,142 @@
+//! Runs one attempt of some jobs on the data of all shards. The caller validates its reads and commits its batch.
+
+use std::sync::Arc;
+
+use firn_engine::{Commit, SeqNo};
+use firn_store::access::Caller;
+use firn_store::backend::batch::Batch;
+use firn_store::backend::write::Receipt;
+use firn_store::store::overdue::ReadTime;
+use firn_store::txn::job::{Job as _, JobStep, Txn};
+
+use crate::context::shard_reads::ShardReads;
+use crate::context::supervisor::Supervisor;
+use crate::error::CommandError;
+use crate::execute::job::CommandJob;
+use crate::request::{CommandRequest, CommandResponse};
+use crate::state::Redis;
+
+/// An attempt takes no further request once its batch or its replies have this many bytes, or it has this many
+/// conditions.
+const MAX_BYTES: usize = 512 << 10;
+const MAX_CONDITIONS: usize = 1_024;
+
+/// A request of one step that a coordinator runs.
+#[derive(Clone, Debug)]
+pub struct Coordinated {
+    /// Its sender.
+    pub caller: Caller,
+    /// Its commands.
+    pub request: Arc<CommandRequest>,
+    /// The start of its random numbers, which is the same in each attempt.
+    pub seed: u64,
+    /// Whether it may run only if the request before it in the attempt has run.
+    pub is_ordered: bool,
+}
+
+/// How an attempt has ended.
+#[derive(Debug)]
+pub enum Attempted {
+    /// It has writes and conditions, and for each request a result that holds if they are committed. One of several
+    /// requests may have none, and has then written nothing.
+    Ran(Batch, Vec<Option<Unvalidated>>),
+    /// Its only request has a script that needs a thread of its own.
+    TooSlow,
+    /// Its script has timed out or was killed. Newer data would not change that.
+    Stopped(Unvalidated),
+}
+
+/// The result of an attempt.
+pub struct Unvalidated(Box<CommandJob>);
+
+impl std::fmt::Debug for Unvalidated {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Unvalidated").finish_non_exhaustive()
+    }
+}
+
+impl Unvalidated {
+    /// The response. It has no versions and no log index, because those belong to one shard.
+    pub async fn into_response(self) -> Result<CommandResponse, CommandError> {
+        let first = SeqNo(1);
+        let last = SeqNo(1);
+        let commit = Commit { first, last };
+        let index = None;
+        let ack = None;
+        let lost = self.0.context.store().pool().lost_job();
+        let answer = self.0.into_answer(Some(Receipt { commit, index, ack }));
+        let response = answer.await?.ok_or(lost)?;
+        Ok(CommandResponse {
+            commit: None,
+            ..response
+        })
+    }
+}
+
+/// Runs jobs one after the other on one write set. Blocks.
+fn run_jobs(
+    jobs: impl ExactSizeIterator<Item = Box<CommandJob>>,
+    is_slow: bool,
+    is_ordered: bool,
+) -> Attempted {
+    let mut txn = Txn::default();
+    txn.may_block = true;
+    txn.is_latched = !is_slow;
+    let is_alone = jobs.len() == 1;
+    let mut results = Vec::with_capacity(jobs.len());
+    for mut job in jobs {
+        let is_full = txn.batch.encoded_len().max(txn.result_bytes) >= MAX_BYTES
+            || txn.batch.conditions().len() >= MAX_CONDITIONS;
+        let would_overtake = is_ordered && matches!(results.last(), Some(None));
+        if is_full || would_overtake {
+            results.push(None);
+            continue;
+        }
+        txn.begin_job();
+        let step = job.step(&mut txn, true);
+        job.permit = None;
+        job.context.txn.shard_reads = None;
+        results.push(match step {
+            JobStep::Return if is_slow => return Attempted::Stopped(Unvalidated(job)),
+            JobStep::Return if is_alone => return Attempted::TooSlow,
+            JobStep::Return | JobStep::Later => None,
+            _ => Some(Unvalidated(job)),
+        });
+    }
+    Attempted::Ran(txn.batch, results)
+}
+
+impl Redis {
+    /// Runs requests on the blocking pool. An attempt that `is_slow` has one request, and may keep its thread for long.
+    pub async fn attempt_with(
+        self: &Arc<Self>,
+        requests: &[Coordinated],
+        reads: Arc<dyn ShardReads>,
+        is_slow: bool,
+    ) -> Result<Attempted, CommandError> {
+        let supervisor = Arc::new(Supervisor::default());
+        let mut jobs = Vec::with_capacity(requests.len());
+        for coordinated in requests {
+            let job = CommandJob::new(self, &coordinated.caller, &coordinated.request);
+            let mut job = Box::new(job);
+            job.context.txn.shard_reads = Some(Arc::clone(&reads));
+            job.context.txn.instant.seed = Some(coordinated.seed);
+            // The owners have waited for overdue keys. A key that expires after its fetch fails the validation.
+            job.read_time = Some(ReadTime::EXEMPT);
+            if is_slow {
+                job.is_too_slow = true;
+                job.context.scripts.supervisor = Some(Arc::clone(&supervisor));
+                job.permit = Some(self.scripts().blocking_permit().await?);
+            }
+            jobs.push(job);
+        }
+        let is_ordered = requests.iter().any(|request| request.is_ordered);
+        let run = move || run_jobs(jobs.into_iter(), is_slow, is_ordered);
+        let run = self.store.pool().run(run);
+        tokio::select! {
+            biased;
+            attempted = run => Ok(attempted?),
+            reply = supervisor.until_stuck(), if is_slow => Err(reply),
+        }
+    }
+}

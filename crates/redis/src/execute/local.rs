@@ -1,0 +1,282 @@
+//! Runs a [`CommandRequest`] in this server's executor.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_store::access::Caller;
+use firn_store::backend::expiry::EXPIRY_INTERVAL;
+use firn_store::backend::write::Receipt;
+use firn_store::dedup;
+use firn_store::error::{Error, Result};
+use firn_store::store::overdue::{MAX_EXPIRY_WAIT, ReadTime};
+use firn_store::txn::job::JobOptions;
+use firn_store::waiting::as_running;
+use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
+
+use crate::context::supervisor::Supervisor;
+use crate::context::wait::Unblock;
+use crate::error::CommandError;
+use crate::execute::job::CommandJob;
+use crate::request::{AttemptResult, CommandRequest, Delivery};
+use crate::state::Redis;
+
+/// How often a blocked client checks whether another node has become the leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Where a request comes from, and the limits that follow from that.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Origin {
+    /// Set if the request was forwarded, by another node or earlier by this one.
+    pub delivery: Option<Delivery>,
+    /// How long the request may wait for latches or for data, so that its sender does not time out.
+    pub max_wait: Option<Duration>,
+    /// Whether to forward the request instead, once another node is the leader.
+    pub prefers_leader: bool,
+    /// Whether another node sent the request to this one as the leader.
+    pub is_from_other_node: bool,
+    /// Whether a node of another shard sent the request.
+    pub is_from_other_shard: bool,
+    /// Whether the request is a retry that must not run, and only learns or prevents the effect of the earlier try.
+    pub only_resolves: bool,
+}
+
+type Returned = (Box<CommandJob>, Option<Receipt>);
+
+/// Resolves if a job still waits for its latches after `wait`. It then never runs.
+async fn withdraw_after(wait: Option<Duration>, is_claimed: &AtomicBool) {
+    if let Some(wait) = wait {
+        sleep(wait).await;
+        if !is_claimed.swap(true, Ordering::AcqRel) {
+            return;
+        }
+    }
+    pending().await
+}
+
+impl Redis {
+    /// Runs a request here, even if another node is the leader.
+    pub async fn execute_here(
+        self: &Arc<Self>,
+        caller: &Caller,
+        request: &Arc<CommandRequest>,
+        origin: Origin,
+        unblock: &Unblock,
+    ) -> AttemptResult {
+        let mut job = Box::new(CommandJob::new(self, caller, request));
+        job.prefers_leader = origin.prefers_leader;
+        job.is_from_other_shard = origin.is_from_other_shard;
+        job.only_resolves = origin.only_resolves;
+        job.start_by = origin
+            .max_wait
+            .map(|wait| self.store.clock().monotonic() + wait);
+        let mut options = JobOptions {
+            durability: request.durability.unwrap_or(job.context.durability),
+            is_fresh: request.is_fresh || request.is_stale,
+            is_slow: false,
+            waits_since_ms: job.since_ms,
+            is_forwarded: origin.is_from_other_node,
+        };
+        // A scan would otherwise run twice, before and after a read barrier.
+        let needs_barrier =
+            !options.is_fresh && self.store.needs_read_barrier() && request.commands.scans();
+        if needs_barrier
+            || request
+                .at_least
+                .is_some_and(|index| !self.store.has_applied(index))
+        {
+            Box::pin(self.store.read_barrier(!needs_barrier, request.at_least)).await?;
+            options.is_fresh |= needs_barrier;
+        }
+        if let Some(delivery) = origin.delivery.filter(|delivery| delivery.id.is_some()) {
+            let replies =
+                Box::pin(self.store.ensure_system_namespace(dedup::REPLY_NAMESPACE)).await?;
+            job.dedup = Some((delivery, replies));
+        }
+        let mut max_wait = origin.max_wait;
+        loop {
+            let watched = request.watched.iter().map(|watched| &watched.key[..]);
+            let executor = self.store.executor();
+            // A settlement must not queue behind the try that it withdraws.
+            let latches = if origin.only_resolves {
+                Vec::new()
+            } else {
+                executor.latches_of(request.commands.keys().chain(watched))
+            };
+            let mut receipt = None;
+            if !job.is_too_slow {
+                (job, receipt) = if max_wait.is_none() && !request.may_wait() {
+                    executor.start(job, latches, options).finished().await?
+                } else {
+                    // Boxed, because the future of every request would otherwise have room for its timers.
+                    let waiting = self.run_with_timers(job, latches, options, max_wait, unblock);
+                    let Some(returned) = Box::pin(waiting).await? else {
+                        return Ok(None);
+                    };
+                    returned
+                };
+            }
+            if job.is_too_slow {
+                let mut script = Box::pin(self.run_slow_script(caller, job, options, unblock));
+                (job, receipt) = as_running(script.as_mut()).await?;
+            }
+            let Some(time) = job.awaited_time() else {
+                return job.into_answer(receipt).await;
+            };
+            job.permit = None;
+            let time_left = || {
+                job.start_by
+                    .map(|at| at.saturating_sub(self.store.clock().monotonic()))
+            };
+            match self
+                .store
+                .wait_for_expiry(time, time_left().unwrap_or(MAX_EXPIRY_WAIT))
+                .await
+            {
+                // The sender tries again.
+                Err(_) if time_left() == Some(Duration::ZERO) => return Ok(None),
+                waited => waited?,
+            }
+            max_wait = time_left();
+            job.read_time = Some(ReadTime::EXEMPT);
+        }
+    }
+
+    /// Runs a job that may wait for data, or that is withdrawn if it has not started after `max_wait`.
+    async fn run_with_timers(
+        &self,
+        mut job: Box<CommandJob>,
+        latches: Vec<u64>,
+        options: JobOptions,
+        max_wait: Option<Duration>,
+        unblock: &Unblock,
+    ) -> Result<Option<Returned>> {
+        let is_claimed = Arc::clone(job.is_claimed.insert(Arc::default()));
+        let blocking = job.request.blocking.filter(|_| job.request.may_wait());
+        let returned = async {
+            let Some(blocking) = blocking else {
+                return self
+                    .store
+                    .executor()
+                    .start(job, latches, options)
+                    .finished()
+                    .await;
+            };
+            let limit = blocking.limit.min(max_wait.unwrap_or(Duration::MAX));
+            self.wait_for_data(job, latches, options, limit, unblock)
+                .await
+        };
+        tokio::select! {
+            biased;
+            returned = returned => returned.map(Some),
+            () = withdraw_after(max_wait, &is_claimed) => Ok(None),
+        }
+    }
+
+    /// Runs a blocking command, and waits for data until its timeout, `limit` or `unblock`.
+    async fn wait_for_data(
+        &self,
+        mut job: Box<CommandJob>,
+        latches: Vec<u64>,
+        options: JobOptions,
+        limit: Duration,
+        unblock: &Unblock,
+    ) -> Result<Returned> {
+        let (on_blocked, blocked) = oneshot::channel();
+        job.on_blocked = Some(on_blocked);
+        let (sender, ends_at_ms) = watch::channel(None);
+        job.wait_ends_at_ms = Some(sender);
+        let may_move = job.prefers_leader && self.store.needs_read_barrier();
+        let mut running = self.store.executor().start(job, latches, options);
+        let timed_out = async {
+            match blocked.await.map(|timeout| limit.min(timeout)) {
+                Ok(timeout) if timeout < Duration::MAX => sleep(timeout).await,
+                _ => pending().await,
+            }
+        };
+        let leader_moved = async {
+            sleep(LEADER_CHECK_INTERVAL).await;
+            while self.store.backend.follower().is_none() {
+                sleep(LEADER_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            returned = running.finished() => return returned,
+            () = unblock.wait() => {}
+            () = timed_out => {}
+            // The front end sends the command again, which then finds that the key has expired.
+            () = self.until_due(ends_at_ms) => {}
+            () = leader_moved, if may_move => {}
+            // In a sharded store, the command waits on its client's node.
+            () = self.store.became_sharded() => {}
+        }
+        running.cancel();
+        running.finished().await
+    }
+
+    /// The pause after which a blocked command looks whether a key with this deadline has expired.
+    pub fn time_until_expiry(&self, deadline_ms: u64) -> Duration {
+        let left = Duration::from_millis(deadline_ms.saturating_sub(self.store.time_ms()));
+        left.max(EXPIRY_INTERVAL)
+    }
+
+    /// Resolves when the latest deadline in the channel has come.
+    async fn until_due(&self, mut deadlines: watch::Receiver<Option<u64>>) {
+        loop {
+            let deadline_ms = *deadlines.borrow_and_update();
+            let due = async {
+                match deadline_ms {
+                    Some(deadline_ms) => sleep(self.time_until_expiry(deadline_ms)).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                Ok(()) = deadlines.changed() => {}
+                () = due => return,
+            }
+        }
+    }
+
+    /// Runs a job whose first step is a script that takes long, and gives up if the script cannot be stopped, or if it
+    /// conflicts and nobody waits for it.
+    async fn run_slow_script(
+        &self,
+        caller: &Caller,
+        mut job: Box<CommandJob>,
+        options: JobOptions,
+        client_has_left: &Unblock,
+    ) -> Result<Returned, CommandError> {
+        let supervisor = Arc::new(Supervisor::default());
+        job.context.scripts.supervisor = Some(Arc::clone(&supervisor));
+        job.start_by = None;
+        // The job holds the permit, because a script that is stuck keeps its thread.
+        job.permit = Some(self.scripts().blocking_permit().await?);
+        let is_slow = true;
+        let mut running =
+            self.store
+                .executor()
+                .start(job, Vec::new(), JobOptions { is_slow, ..options });
+        let abandoned = async {
+            client_has_left.wait().await;
+            supervisor.stop_retry().await;
+        };
+        tokio::select! {
+            biased;
+            returned = running.finished() => Ok(returned?),
+            () = abandoned => {
+                let detail = "the script was stopped after a conflict, because its client has closed the connection";
+                Err(Error::new(Code::OutcomeUnknown, detail).into())
+            }
+            reply = supervisor.until_stuck() => {
+                let user = caller.name();
+                tracing::error!(user, "a script cannot be stopped and keeps a CPU busy; restart the server to end it");
+                Err(reply)
+            }
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! A request to run commands, and its result.
+
+pub mod multi;
+
+use std::time::Duration;
+
+use firn_engine::{Commit, Durability};
+use firn_store::backend::ticket::Ticket;
+use firn_store::dedup::RequestId;
+
+use crate::context::{CallStats, ErrorStats, Watched};
+use crate::error::CommandError;
+use crate::pubsub::event::Event;
+use crate::reply::{Proto, ReplyBuffer};
+use crate::request::multi::CommandList;
+
+/// How the commands of a request belong together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// One command. Its error is the error of the request.
+    Single,
+    /// All commands are one atomic step. The error of a command is its reply.
+    Transaction,
+    /// Each [step](crate::request::multi) is atomic by itself, and its error is its reply. The response may cover only the first
+    /// few steps. The others have not run.
+    Pipeline,
+}
+
+/// Commands to execute, with the client state that they depend on.
+#[derive(Clone, Debug)]
+pub struct CommandRequest {
+    /// The commands.
+    pub commands: CommandList,
+    /// How they belong together.
+    pub form: Form,
+    /// Keys that must be unchanged for a transaction to run.
+    pub watched: Vec<Watched>,
+    /// The selected database.
+    pub db: usize,
+    /// A namespace to use instead of a numbered database.
+    pub namespace: Option<String>,
+    /// The RESP version of the replies.
+    pub proto: Proto,
+    /// Mask of the event classes to collect.
+    pub notify_flags: u32,
+    /// The durability of the writes. `None`: the server's default.
+    pub durability: Option<Durability>,
+    /// Log index of the client's last write, which must be applied before the commands read.
+    pub at_least: Option<u64>,
+    /// Whether stale reads are allowed.
+    pub is_stale: bool,
+    /// Whether this node has already passed a read barrier for these commands.
+    pub is_fresh: bool,
+    /// Set if a single blocking command may wait for data.
+    pub blocking: Option<Blocking>,
+    /// Whether a pipeline goes to one shard after the other, instead of to several at once.
+    pub is_shard_by_shard: bool,
+}
+
+impl CommandRequest {
+    /// A request with default client state. Several commands form a transaction.
+    pub fn of(commands: CommandList) -> Self {
+        Self {
+            form: match commands.len() {
+                1 => Form::Single,
+                _ => Form::Transaction,
+            },
+            commands,
+            watched: Vec::new(),
+            db: 0,
+            namespace: None,
+            proto: Proto::V2,
+            notify_flags: 0,
+            durability: None,
+            at_least: None,
+            is_stale: false,
+            is_fresh: false,
+            blocking: None,
+            is_shard_by_shard: false,
+        }
+    }
+
+    /// A request with the same client state and other commands.
+    pub fn with_commands(&self, commands: CommandList) -> Self {
+        Self {
+            commands,
+            watched: self.watched.clone(),
+            namespace: self.namespace.clone(),
+            ..*self
+        }
+    }
+
+    /// The number of commands that are atomic with the first.
+    pub fn first_step_len(&self) -> usize {
+        match self.form {
+            Form::Pipeline => self.commands.step_end(0),
+            Form::Single | Form::Transaction => self.commands.len(),
+        }
+    }
+
+    /// Whether the request may wait for data.
+    #[inline]
+    pub fn may_wait(&self) -> bool {
+        self.blocking
+            .is_some_and(|blocking| !blocking.limit.is_zero())
+    }
+}
+
+/// How a blocking command waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Blocking {
+    /// [`Blocked::since_ms`] of the previous request for this command, if there was one.
+    pub since_ms: Option<u64>,
+    /// The longest wait. The command's own timeout also applies.
+    pub limit: Duration,
+}
+
+/// A blocking command has found no data. Its wait can end early, and is then continued by a new request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Blocked {
+    /// When the client began to wait, in Unix milliseconds. It decides which client is served first.
+    pub since_ms: u64,
+    /// The command's timeout. [`Duration::MAX`] if it has none, or has not run.
+    pub timeout: Duration,
+}
+
+/// The result of a [`CommandRequest`].
+#[derive(Debug, Default)]
+pub struct CommandResponse {
+    /// Whether a watched key had changed, so that no command ran.
+    pub is_aborted: bool,
+    /// Set if a blocking command found no data. `reply` is then its reply for a timeout, or empty if the command has to
+    /// run again to get one.
+    pub blocked: Option<Blocked>,
+    /// The replies.
+    pub reply: Vec<u8>,
+    /// The end offset in `reply` of each reply of a transaction or pipeline.
+    pub ends: Vec<usize>,
+    /// The events to publish, such as keyspace notifications.
+    pub events: Vec<Event>,
+    /// The selected database after the commands.
+    pub db: usize,
+    /// Raft log index of the writes.
+    pub index: Option<u64>,
+    /// If set, neither replies nor events may be sent before this ticket is acknowledged.
+    pub ack: Option<Ticket>,
+    /// The versions of the writes. Like the following fields, it is empty if another node ran the commands.
+    pub commit: Option<Commit>,
+    /// How long each command of a pipeline ran, or else all commands together.
+    pub durations: Vec<Duration>,
+    /// Call counts of the commands that scripts ran.
+    pub script_calls: Vec<CallStats>,
+    /// The errors that those commands returned to scripts, unless the client got them too.
+    pub script_errors: ErrorStats,
+    /// Whether the rest of the pipeline should set [`CommandRequest::is_shard_by_shard`].
+    pub is_shard_by_shard: bool,
+}
+
+impl CommandResponse {
+    /// The response to a transaction whose watched keys have changed.
+    #[inline]
+    pub fn aborted() -> Self {
+        Self {
+            is_aborted: true,
+            ..Self::default()
+        }
+    }
+
+    /// The reply of a command of a transaction or pipeline.
+    #[inline]
+    pub fn reply_at(&self, index: usize) -> &[u8] {
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
+        &self.reply[start..self.ends[index]]
+    }
+
+    /// Appends the response to the next steps of the same pipeline.
+    pub fn append(&mut self, next: Self) {
+        let offset = self.reply.len();
+        self.ends.extend(next.ends.iter().map(|end| offset + end));
+        self.reply.extend(next.reply);
+        self.events.extend(next.events);
+        self.script_calls.extend(next.script_calls);
+        for (code, count) in next.script_errors.codes {
+            *self.script_errors.codes.entry(code).or_default() += count;
+        }
+    }
+
+    /// Appends an error as the reply to each of the next `count` commands of a pipeline.
+    pub fn append_error(&mut self, error: &CommandError, count: usize) {
+        let mut reply = ReplyBuffer::new();
+        error.write_tagged(&mut reply);
+        for _ in 0..count {
+            self.reply.extend_from_slice(&reply.bytes);
+            self.ends.push(self.reply.len());
+        }
+    }
+
+    /// Whether the response has the replies that `request` expects.
+    pub fn is_for(&self, request: &CommandRequest) -> bool {
+        let ends = &self.ends;
+        let commands = request.commands.len();
+        let replies = match request.form {
+            Form::Transaction if !self.is_aborted => commands..=commands,
+            Form::Pipeline => 1..=commands,
+            Form::Transaction | Form::Single => 0..=0,
+        };
+        replies.contains(&ends.len())
+            && ends.is_sorted()
+            && ends.last().is_none_or(|&end| end <= self.reply.len())
+    }
+}
+
+/// The result of one try to run a request. `None`: no command has run, and the request must be tried again.
+pub type AttemptResult = Result<Option<CommandResponse>, CommandError>;
+
+/// The identity of a forwarded request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Delivery {
+    /// `None` if the cluster's format version does not support deduplication.
+    pub id: Option<RequestId>,
+    /// Whether an earlier try may still be running on another node.
+    pub is_retry: bool,
+    /// Whether the request has version 1 of the wire format.
+    pub is_version_1: bool,
+}

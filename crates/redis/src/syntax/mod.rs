@@ -1,0 +1,7 @@
+//! The arguments of commands, and what they spell: numbers, glob patterns, databases and hash slots.
+
+pub mod args;
+pub mod databases;
+pub mod glob;
+pub mod hash_slot;
+pub mod number;

@@ -1,0 +1,181 @@
+//! Entries in the form in which shards send them to each other.
+//!
+//! ```text
+//! chunk   rows (byte string) | count | total bytes of keys and values
+//! row     type u8 | key | optional value | version | optional expiry time
+//! ```
+//!
+//! The type is 0 for a string, the stored number of a collection's type, or 255 for a typed value whose type was not
+//! looked up. The other fields have the [encoding](firn_replica::wire) of their types.
+
+use firn_api::code::Code;
+use firn_io::codec::put_bytes;
+use firn_replica::wire::{Reader, Wire};
+use firn_replica::wire_struct;
+use firn_store::error::{Error, Result};
+use firn_store::range::EntryRef;
+
+use crate::object::part::NextPart;
+use crate::storage::Type;
+
+const UNNAMED_TYPE: u8 = u8::MAX;
+
+/// A sequence of encoded entries.
+#[derive(Debug, Default)]
+pub struct Chunk {
+    rows: Vec<u8>,
+    count: u64,
+    bytes: u64,
+}
+wire_struct!(Chunk { rows, count, bytes });
+
+impl Chunk {
+    /// Appends an entry.
+    pub fn push(&mut self, entry: EntryRef<'_>) {
+        let kind = entry.kind.and_then(Type::named);
+        self.rows.push(match (entry.is_typed, kind) {
+            (false, _) => 0,
+            (true, Some(kind)) => kind as u8,
+            (true, None) => UNNAMED_TYPE,
+        });
+        put_bytes(&mut self.rows, entry.key);
+        entry.value.is_some().put(&mut self.rows);
+        if let Some(value) = entry.value {
+            put_bytes(&mut self.rows, value);
+        }
+        (entry.version, entry.expires_at_ms).put(&mut self.rows);
+        // The parts of a collection count as one entry.
+        self.count += u64::from(NextPart::after(&entry).is_none());
+        self.bytes += entry.bytes();
+    }
+
+    /// Adds the entries of another chunk.
+    pub fn append(&mut self, other: &Self) {
+        self.rows.extend_from_slice(&other.rows);
+        self.count += other.count;
+        self.bytes += other.bytes;
+    }
+
+    /// Whether it has no entries.
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// The size of the encoded entries.
+    pub fn encoded_bytes(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// The part that must follow, if the last entry is a leading part of a collection.
+    ///
+    /// # Errors
+    /// An entry is malformed.
+    pub fn next_part(&self) -> Result<Option<NextPart>> {
+        let mut offset = 0;
+        let mut last = None;
+        while let Some(entry) = self.read(&mut offset)? {
+            last = Some(entry);
+        }
+        Ok(last.and_then(|entry| NextPart::after(&entry)))
+    }
+
+    /// The entry at `offset`, which then moves to the next one. `None` at the end.
+    ///
+    /// # Errors
+    /// The entry is malformed.
+    pub fn read(&self, offset: &mut usize) -> Result<Option<EntryRef<'_>>> {
+        let mut r = Reader::new(&self.rows[*offset..]);
+        if r.is_empty() {
+            return Ok(None);
+        }
+        let malformed = || Error::new(Code::Internal, "a shard sent a malformed entry");
+        let entry = read_row(&mut r).ok_or_else(malformed)?;
+        *offset = self.rows.len() - r.remaining();
+        Ok(Some(entry))
+    }
+}
+
+fn read_row<'a>(r: &mut Reader<'a>) -> Option<EntryRef<'a>> {
+    let number = r.u8()?;
+    let key = r.bytes()?;
+    let value = if bool::get(r)? {
+        Some(r.bytes()?)
+    } else {
+        None
+    };
+    let (version, expires_at_ms) = Wire::get(r)?;
+    Some(EntryRef {
+        key,
+        value,
+        is_typed: number != 0,
+        kind: Type::from_u8(number).map(Type::name),
+        version,
+        expires_at_ms,
+    })
+}
+
+/// How many more entries a scan needs: those within its limits, and one more, which shows that it needs a cursor.
+#[derive(Clone, Copy, Debug)]
+pub struct Demand {
+    entries: u64,
+    bytes: u64,
+    /// The entries that are needed whatever their size, because the first one is always returned.
+    at_least: u64,
+}
+wire_struct!(Demand {
+    entries,
+    bytes,
+    at_least
+});
+
+impl Demand {
+    /// The demand of a scan with these limits.
+    pub fn new(limit: Option<u64>, max_bytes: Option<u64>) -> Self {
+        let beyond = |limit: Option<u64>| limit.unwrap_or(u64::MAX).saturating_add(1);
+        Self {
+            entries: beyond(limit),
+            bytes: beyond(max_bytes),
+            at_least: 2,
+        }
+    }
+
+    /// Whether no more entries are needed.
+    pub fn is_met(&self) -> bool {
+        self.entries == 0 || (self.bytes == 0 && self.at_least == 0)
+    }
+
+    /// What is still needed after the entries of `chunk`.
+    pub fn after(self, chunk: &Chunk) -> Self {
+        Self {
+            entries: self.entries.saturating_sub(chunk.count),
+            bytes: self.bytes.saturating_sub(chunk.bytes),
+            at_least: self.at_least.saturating_sub(chunk.count),
+        }
+    }
+}
+
+/// What a multi-get over shards finds under a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyValue {
+    /// The bytes of a string, or the text of a document. Empty for a collection.
+    pub value: Vec<u8>,
+    /// The name of a collection's type, as `TYPE` reports it. `None` for a string.
+    pub kind: Option<String>,
+    /// The version of the key.
+    pub version: u64,
+    /// The expiry time, in Unix milliseconds.
+    pub expires_at_ms: Option<u64>,
+}
+wire_struct!(KeyValue {
+    value,
+    kind,
+    version,
+    expires_at_ms
+});
+
+impl KeyValue {
+    /// Whether the key holds a collection.
+    pub fn is_typed(&self) -> bool {
+        self.kind.is_some()
+    }
+}

@@ -1,0 +1,444 @@
+//! The format of the messages that the service sends between nodes. `docs/peer-protocol.md` describes it.
+//!
+//! A leader that does not support version 2 of requests refuses them with a version 1 answer. The follower then falls
+//! back to version 1.
+
+pub mod chunk;
+pub(crate) mod stored_reply;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_engine::SeqNo;
+use firn_io::codec::{Reader, put_bytes, put_u8, put_u32, put_varint_u64};
+use firn_replica::wire::Wire;
+use firn_store::Store;
+use firn_store::access::Caller;
+use firn_store::dedup::RequestId;
+use firn_store::error::Error;
+
+use crate::context::{Watched, WatchedStream};
+use crate::error::CommandError;
+use crate::pubsub::event::Event;
+use crate::pubsub::message::Message;
+use crate::reply::Proto;
+use crate::request::multi::{CommandList, is_marker, marker_row};
+use crate::request::{
+    AttemptResult, Blocked, Blocking, CommandRequest, CommandResponse, Delivery, Form,
+};
+use crate::syntax::args::ArgBuffer;
+use crate::table::COMMANDS;
+
+/// The first byte of a message: a version of requests, or another kind of message.
+pub const VERSION: u8 = 2;
+const UNBLOCK: u8 = 0xfe;
+const PUBLISHED: u8 = 0xff;
+
+const IS_TRANSACTION: u8 = 1;
+const IS_STALE: u8 = 2;
+const IS_RETRY: u8 = 4;
+const IS_PIPELINE: u8 = 8;
+const IS_BLOCKING: u8 = 16;
+const HAS_ID: u8 = 32;
+/// Each watched key is followed by [`Watched::absent_at`]. From format version 6.
+const HAS_ABSENT_AT: u8 = 64;
+/// The commands are followed by [`Watched::stream`] of each watched key. An earlier release refuses that, so the
+/// request runs on its sender.
+const HAS_STREAM_DIGESTS: u8 = 128;
+
+/// The first version of requests and answers.
+pub const VERSION_1: u8 = 1;
+/// The second byte of an answer.
+const ANSWER_REPLY: u8 = 0;
+const ANSWER_ABORTED: u8 = 1;
+const ANSWER_ERROR_REPLY: u8 = 2;
+const ANSWER_FAILED: u8 = 3;
+const ANSWER_BLOCKED: u8 = 4;
+const ANSWER_NOT_RUN: u8 = 5;
+const ANSWER_FENCED: u8 = 6;
+
+/// What the first bytes of a message say about waits.
+#[derive(Debug)]
+pub enum Header {
+    /// A request that may wait for data.
+    MayWait(RequestId),
+    /// Ends the wait of a request.
+    Unblock(RequestId),
+    /// Any other message.
+    Other,
+}
+
+/// Reads the start of a message, without decoding a whole request.
+pub fn decode_header(message: &[u8]) -> Header {
+    let id = |bytes| RequestId::decode(&mut Reader::new(bytes));
+    let header = match message {
+        [UNBLOCK, rest @ ..] => id(rest).map(Header::Unblock),
+        [VERSION, flags, rest @ ..] if !flags & (IS_BLOCKING | HAS_ID) == 0 => {
+            id(rest).map(Header::MayWait)
+        }
+        _ => None,
+    };
+    header.unwrap_or(Header::Other)
+}
+
+/// Encodes the message that ends the wait of a forwarded request.
+pub fn encode_unblock(id: RequestId) -> Vec<u8> {
+    let mut out = vec![UNBLOCK];
+    id.encode(&mut out);
+    out
+}
+
+/// Encodes one message as a call that every build understands.
+pub fn encode_published(message: Message<'_>) -> Vec<u8> {
+    let mut out = vec![PUBLISHED];
+    put_bytes(&mut out, message.channel);
+    put_bytes(&mut out, message.text);
+    put_u8(&mut out, u8::from(message.is_sharded));
+    out
+}
+
+/// Decodes a published message. `None` for any other message.
+pub fn decode_published(message: &[u8]) -> Option<Message<'_>> {
+    let mut r = Reader::new(message.strip_prefix(&[PUBLISHED])?);
+    Some(Message {
+        channel: r.bytes()?,
+        text: r.bytes()?,
+        // Older builds have no sharded messages and omit this byte.
+        is_sharded: r.u8() == Some(1),
+    })
+}
+
+/// Writes a duration in milliseconds, rounded up.
+fn put_duration(out: &mut Vec<u8>, duration: Duration) {
+    put_varint_u64(
+        out,
+        u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX),
+    );
+}
+
+fn duration(r: &mut Reader<'_>) -> Option<Duration> {
+    r.varint_u64().map(|ms| {
+        if ms == u64::MAX {
+            Duration::MAX
+        } else {
+            Duration::from_millis(ms)
+        }
+    })
+}
+
+/// Encodes a request for another node, with its caller.
+pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Delivery) -> Vec<u8> {
+    let has_absent_at = request
+        .watched
+        .iter()
+        .any(|watched| watched.absent_at.is_some());
+    let mut streams = request.watched.iter().filter_map(|watched| watched.stream);
+    let has_digests = !delivery.is_version_1 && streams.next().is_some();
+    let flags = [
+        (has_absent_at, HAS_ABSENT_AT),
+        (has_digests, HAS_STREAM_DIGESTS),
+        (request.form == Form::Transaction, IS_TRANSACTION),
+        (request.is_stale, IS_STALE),
+        (delivery.is_retry, IS_RETRY),
+        (request.form == Form::Pipeline, IS_PIPELINE),
+        (request.blocking.is_some(), IS_BLOCKING),
+        (delivery.id.is_some() && !delivery.is_version_1, HAS_ID),
+    ];
+    let flags = flags
+        .iter()
+        .filter(|(is_set, _)| *is_set)
+        .fold(0, |all, (_, flag)| all | flag);
+    let mut out = Vec::with_capacity(128 + request.commands.size());
+    if delivery.is_version_1 {
+        put_u8(&mut out, VERSION_1);
+        caller.encode(&mut out);
+        put_u8(&mut out, flags);
+    } else {
+        out.extend([VERSION, flags]);
+        if let Some(id) = delivery.id {
+            id.encode(&mut out);
+        }
+        caller.encode_with_rules(&mut out);
+        put_bytes(
+            &mut out,
+            request.namespace.as_deref().unwrap_or_default().as_bytes(),
+        );
+        if let Some(blocking) = request.blocking {
+            put_varint_u64(
+                &mut out,
+                blocking.since_ms.map_or(0, |since| since.saturating_add(1)),
+            );
+            put_duration(&mut out, blocking.limit);
+        }
+    }
+    put_u8(&mut out, if request.proto == Proto::V3 { 3 } else { 2 });
+    put_u8(&mut out, request.db as u8);
+    put_u32(&mut out, request.notify_flags);
+    put_varint_u64(&mut out, request.at_least.unwrap_or(0));
+    put_varint_u64(&mut out, request.watched.len() as u64);
+    for watched in &request.watched {
+        put_bytes(&mut out, watched.ns.name().as_bytes());
+        put_varint_u64(&mut out, u64::from(watched.ns.id()));
+        put_bytes(&mut out, &watched.key);
+        put_varint_u64(&mut out, watched.version.map_or(0, |version| version.0 + 1));
+        if has_absent_at {
+            put_varint_u64(
+                &mut out,
+                watched.absent_at.map_or(0, |version| version.0 + 1),
+            );
+        }
+    }
+    put_varint_u64(&mut out, request.commands.len() as u64);
+    for (row, args) in request.commands.rows() {
+        let is_sent = usize::from(row) < COMMANDS.rows.len() || is_marker(row);
+        let args = args.to(if is_sent { usize::MAX } else { 0 });
+        put_varint_u64(&mut out, args.len() as u64);
+        args.iter().for_each(|arg| put_bytes(&mut out, arg));
+    }
+    for watched in request.watched.iter().filter(|_| has_digests) {
+        put_varint_u64(&mut out, watched.stream.map_or(0, |stream| stream.digest));
+        put_varint_u64(&mut out, watched.stream.map_or(0, |stream| stream.since.0));
+    }
+    if delivery.is_version_1
+        && let Some(id) = delivery.id
+    {
+        id.encode(&mut out);
+    }
+    out
+}
+
+/// Returns `None` for malformed input. The request is `None` if the namespace of a watched key was dropped or
+/// recreated, which counts as a change of the key.
+pub fn decode_request(
+    store: &Store,
+    bytes: &[u8],
+) -> Option<(Caller, Option<CommandRequest>, Delivery)> {
+    let mut r = Reader::new(bytes);
+    let mut request = CommandRequest::of(CommandList::default());
+    let mut delivery = Delivery::default();
+    let (caller, flags) = match r.u8()? {
+        VERSION_1 => {
+            delivery.is_version_1 = true;
+            (Caller::decode(&mut r, false)?, r.u8()?)
+        }
+        VERSION => {
+            let flags = r.u8()?;
+            if flags & HAS_ID != 0 {
+                delivery.id = Some(RequestId::decode(&mut r)?);
+            }
+            let caller = Caller::decode(&mut r, true)?;
+            let namespace = std::str::from_utf8(r.bytes()?).ok()?;
+            request.namespace = (!namespace.is_empty()).then(|| namespace.to_owned());
+            if flags & IS_BLOCKING != 0 {
+                let since_ms = r.varint_u64()?.checked_sub(1);
+                let limit = duration(&mut r)?;
+                request.blocking = Some(Blocking { since_ms, limit });
+            }
+            (caller, flags)
+        }
+        _ => return None,
+    };
+    request.form = match flags & (IS_TRANSACTION | IS_PIPELINE) {
+        0 => Form::Single,
+        IS_TRANSACTION => Form::Transaction,
+        IS_PIPELINE => Form::Pipeline,
+        _ => return None,
+    };
+    request.is_stale = flags & IS_STALE != 0;
+    delivery.is_retry = flags & IS_RETRY != 0;
+    request.proto = if r.u8()? == 3 { Proto::V3 } else { Proto::V2 };
+    request.db = usize::from(r.u8()?);
+    request.notify_flags = r.u32()?;
+    request.at_least = Some(r.varint_u64()?).filter(|&index| index > 0);
+    let mut is_same = true;
+    let watched_count = r.varint_u64()?;
+    for _ in 0..watched_count {
+        let name = std::str::from_utf8(r.bytes()?).ok()?;
+        let id = r.varint_u64()?;
+        let key = r.bytes()?.to_vec();
+        let version = r.varint_u64()?;
+        let absent_at = if flags & HAS_ABSENT_AT != 0 {
+            r.varint_u64()?
+        } else {
+            0
+        };
+        match store.scoped_namespace(&caller, name) {
+            Ok(ns) if u64::from(ns.id()) == id => request.watched.push(Watched {
+                ns,
+                key,
+                version: version.checked_sub(1).map(SeqNo),
+                absent_at: absent_at.checked_sub(1).map(SeqNo),
+                absent_in: None,
+                stream: None,
+                touched: false,
+            }),
+            _ => is_same = false,
+        }
+    }
+    for _ in 0..r.varint_u64()? {
+        let mut arg_buffer = ArgBuffer::default();
+        for _ in 0..r.varint_u64()? {
+            arg_buffer.push(r.bytes()?);
+        }
+        let args = arg_buffer.args();
+        let row = if args.is_empty() {
+            u16::MAX
+        } else {
+            COMMANDS.row_of(args).or_else(|| marker_row(args.get(0)))?
+        };
+        request.commands.push(row, args);
+    }
+    if flags & HAS_STREAM_DIGESTS != 0 {
+        for at in 0..usize::try_from(watched_count).ok()? {
+            let digest = r.varint_u64()?;
+            let since = SeqNo(r.varint_u64()?);
+            if let Some(watched) = request.watched.get_mut(at) {
+                watched.stream = (digest != 0).then_some(WatchedStream { digest, since });
+            }
+        }
+    }
+    if delivery.is_version_1 && !r.is_empty() {
+        delivery.id = Some(RequestId::decode(&mut r)?);
+    }
+    r.is_empty()
+        .then_some((caller, is_same.then_some(request), delivery))
+}
+
+/// Encodes an answer, without the events of `omitted_class`.
+pub fn encode_answer(answer: &AttemptResult, is_version_1: bool, omitted_class: u32) -> Vec<u8> {
+    let mut out = vec![if is_version_1 { VERSION_1 } else { VERSION }];
+    match answer {
+        Ok(None) => put_u8(&mut out, ANSWER_NOT_RUN),
+        Ok(Some(response)) if response.is_aborted => put_u8(&mut out, ANSWER_ABORTED),
+        Ok(Some(response)) => {
+            out.reserve(32 + response.reply.len() + 2 * response.ends.len());
+            if let Some(blocked) = response.blocked {
+                put_u8(&mut out, ANSWER_BLOCKED);
+                put_varint_u64(&mut out, blocked.since_ms);
+                put_duration(&mut out, blocked.timeout);
+            } else {
+                put_u8(&mut out, ANSWER_REPLY);
+            }
+            put_varint_u64(&mut out, response.index.unwrap_or(0));
+            put_u8(&mut out, response.db as u8);
+            put_varint_u64(&mut out, response.ends.len() as u64);
+            for &end in &response.ends {
+                put_varint_u64(&mut out, end as u64);
+            }
+            put_bytes(&mut out, &response.reply);
+            let events = response
+                .events
+                .iter()
+                .filter(|event| event.class != omitted_class);
+            put_varint_u64(&mut out, events.clone().count() as u64);
+            for event in events {
+                put_u8(&mut out, event.db as u8);
+                put_u32(&mut out, event.class);
+                put_bytes(&mut out, event.name.as_bytes());
+                put_bytes(&mut out, &event.key);
+            }
+        }
+        Err(CommandError::Error(text)) => {
+            put_u8(&mut out, ANSWER_ERROR_REPLY);
+            put_bytes(&mut out, text.as_bytes());
+        }
+        Err(CommandError::Failed(error)) => encode_error(&mut out, error),
+        Err(CommandError::Fenced(fenced)) => {
+            put_u8(&mut out, ANSWER_FENCED);
+            fenced.put(&mut out);
+        }
+        Err(CommandError::NeedsTransaction | CommandError::Wait(_)) => {
+            let detail = "the commands did not complete";
+            encode_error(&mut out, &Error::new(Code::Internal, detail));
+        }
+    }
+    out
+}
+
+fn numbers(error: &Error) -> [Option<u64>; 6] {
+    [
+        error.limit,
+        error.actual,
+        error.version,
+        error.index.map(u64::from),
+        error.oldest_version,
+        error.retry_after_ms,
+    ]
+}
+
+fn encode_error(out: &mut Vec<u8>, error: &Error) {
+    put_u8(out, ANSWER_FAILED);
+    put_bytes(out, error.code.name().as_bytes());
+    put_bytes(out, error.detail.as_bytes());
+    for number in numbers(error) {
+        put_varint_u64(out, number.map_or(0, |number| number.saturating_add(1)));
+    }
+}
+
+/// Returns the version of an answer, and the answer.
+pub fn decode_answer(bytes: &[u8]) -> Option<(u8, AttemptResult)> {
+    let mut r = Reader::new(bytes);
+    let version = r
+        .u8()
+        .filter(|version| (VERSION_1..=VERSION).contains(version))?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let answer = match r.u8()? {
+        kind @ (ANSWER_REPLY | ANSWER_BLOCKED) => {
+            let mut response = CommandResponse::default();
+            if kind == ANSWER_BLOCKED {
+                let since_ms = r.varint_u64()?;
+                let timeout = duration(&mut r)?;
+                response.blocked = Some(Blocked { since_ms, timeout });
+            }
+            response.index = Some(r.varint_u64()?).filter(|&index| index > 0);
+            response.db = usize::from(r.u8()?);
+            for _ in 0..r.varint_u64()? {
+                response.ends.push(usize::try_from(r.varint_u64()?).ok()?);
+            }
+            response.reply = r.bytes()?.to_vec();
+            for _ in 0..r.varint_u64()? {
+                let db = usize::from(r.u8()?);
+                let class = r.u32()?;
+                let name = Cow::Owned(text(r.bytes()?));
+                let key = r.bytes()?.to_vec();
+                response.events.push(Event {
+                    db,
+                    class,
+                    name,
+                    key,
+                });
+            }
+            Ok(Some(response))
+        }
+        ANSWER_ABORTED => Ok(Some(CommandResponse::aborted())),
+        ANSWER_ERROR_REPLY => Err(CommandError::Error(Cow::Owned(text(r.bytes()?)))),
+        ANSWER_FAILED => {
+            let code = Code::from_name(&text(r.bytes()?)).unwrap_or(Code::Internal);
+            let detail = text(r.bytes()?);
+            let mut next = || r.varint_u64().map(|number| number.checked_sub(1));
+            let limit = next()?;
+            let actual = next()?;
+            let version = next()?;
+            let index = next()?;
+            let oldest_version = next()?;
+            let retry_after_ms = next()?;
+            Err(CommandError::from(Error {
+                limit,
+                actual,
+                version,
+                index: index.and_then(|index| u32::try_from(index).ok()),
+                oldest_version,
+                retry_after_ms,
+                ..Error::new(code, detail)
+            }))
+        }
+        ANSWER_NOT_RUN => Ok(None),
+        ANSWER_FENCED => Err(CommandError::Fenced(Box::new(Wire::get(&mut r)?))),
+        _ => return None,
+    };
+    r.is_empty().then_some((version, answer))
+}
+
+#[cfg(test)]
+pub(super) mod tests;
