@@ -73,7 +73,7 @@ pub(crate) fn create_output(
     let file = out
         .into_inner()
         .map_err(|e| error_for(partial.path())(e.into_error()))?;
-    file.sync_all().map_err(error_for(partial.path()))?;
+    firn_io::fs::os::sync::all(&file).map_err(error_for(partial.path()))?;
     std::fs::rename(partial.path(), &target).map_err(error_for(&target))
 }
 

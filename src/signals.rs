@@ -14,11 +14,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
+use firn_io::system::is_signal_ignored;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::{Failure, Result};
-use crate::host::read_kernel_file;
 
 /// Shells report this plus the signal's number for a process that a signal has killed.
 const SIGNAL_EXIT_BASE: i32 = 128;
@@ -155,7 +155,6 @@ impl Signals {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .build()?;
-        let ignored = ignored_signals();
         let kinds = [
             SignalKind::interrupt(),
             SignalKind::terminate(),
@@ -164,8 +163,7 @@ impl Signals {
         let entered = runtime.enter();
         let mut caught = Vec::new();
         for kind in kinds {
-            let bit = 1 << (kind.as_raw_value() - 1);
-            if ignored & bit == 0
+            if !is_signal_ignored(kind.as_raw_value())
                 && let Ok(signal) = signal(kind)
             {
                 caught.push((kind, signal));
@@ -186,12 +184,4 @@ impl Signals {
             Poll::Pending
         }))
     }
-}
-
-/// Returns the mask of ignored signals. Bit 0 is signal 1.
-fn ignored_signals() -> u64 {
-    let status = read_kernel_file("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .unwrap_or(0)
 }

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use firn_io::Env;
 use firn_io::fs::OpenMode;
+use firn_io::{Env, system};
 use firn_server::config::Machine;
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ use crate::exit::{Exit, Failure, Result};
 use crate::flags::parse::{parse_size, path};
 use crate::host;
 use crate::output::{self, ReportFormat, Table};
-use crate::text::{self, size};
+use crate::text::size;
 
 /// Check this machine for problems that affect the server
 ///
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<()> {
     let dir = existing_parent(&env, &host::absolute(&args.data_dir))?;
     let mut findings = vec![sync_latency(&env, &dir), space(&env, &dir)?];
     findings.extend(cached_reads(&env, &dir));
-    findings.extend(open_files());
+    findings.extend(open_files(&env));
     findings.push(clock(&env));
     findings.push(memory_limit(args.memory));
     findings.extend(kernel());
@@ -168,8 +168,8 @@ fn cached_reads(env: &Env, dir: &Path) -> Option<Finding> {
     };
     Some(Finding::new("cached reads", found).advise(
         !is_known && cfg!(target_os = "linux"),
-        "this file system cannot read without waiting (RWF_NOWAIT), so a read from the page cache takes about three \
-         times the CPU time; use ext4, XFS or Btrfs, or raise memory",
+        "this kernel or file system cannot read without waiting (RWF_NOWAIT), so a read from the page cache takes \
+         about three times the CPU time; use ext4, XFS or Btrfs, or raise memory",
     ))
 }
 
@@ -188,23 +188,21 @@ fn space(env: &Env, dir: &Path) -> Result<Finding> {
     ))
 }
 
-fn open_files() -> Option<Finding> {
+fn open_files(env: &Env) -> Option<Finding> {
     /// Covers the default `limits.connections` plus the store's own files.
     const MIN_OPEN_FILES: u64 = 32_768;
-    let limits = host::read_kernel_file("/proc/self/limits")?;
-    let line = limits
-        .lines()
-        .find(|line| line.starts_with("Max open files"))?;
     // `main` has already raised the soft limit as far as possible.
-    let soft = line.split_whitespace().nth(3)?;
-    let is_low = soft.parse::<u64>().is_ok_and(|soft| soft < MIN_OPEN_FILES);
-    Some(Finding::new("open files (ulimit -Hn)", soft).advise(
-        is_low,
-        format!(
-            "raise the limit to at least {MIN_OPEN_FILES}: `ulimit -Hn {MIN_OPEN_FILES}`, \
-             or LimitNOFILE= in the systemd unit"
-        ),
-    ))
+    let limit = env.fs.most_open_files()?;
+    let setting = if cfg!(target_os = "macos") {
+        "and `sysctl kern.maxfilesperproc`"
+    } else {
+        "or LimitNOFILE= in the systemd unit"
+    };
+    let advice = format!(
+        "raise the limit to at least {MIN_OPEN_FILES}: `ulimit -Hn {MIN_OPEN_FILES}`, {setting}"
+    );
+    let finding = Finding::new("open files (ulimit -Hn)", limit.to_string());
+    Some(finding.advise(limit < MIN_OPEN_FILES, advice))
 }
 
 fn clock(env: &Env) -> Finding {
@@ -283,32 +281,13 @@ fn kernel() -> Vec<Finding> {
 
 /// Describes this machine for the report of `firn bench`.
 pub(crate) fn machine(env: &Env, dir: Option<&Path>) -> Vec<(&'static str, String)> {
-    let cpu = host::read_kernel_file("/proc/cpuinfo").and_then(|text| {
-        let line = text.lines().find(|line| line.starts_with("model name"))?;
-        Some(line.split_once(':')?.1.trim().to_owned())
-    });
+    let cpu = system::cpu_model().unwrap_or_else(|| std::env::consts::ARCH.into());
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let memory = host::read_kernel_file("/proc/meminfo").and_then(|text| {
-        let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
-        line.split_whitespace().nth(1)?.parse::<u64>().ok()
-    });
+    let unknown = || "unknown".to_owned();
     let mut lines = vec![
-        (
-            "cpu",
-            format!(
-                "{} ({cores} cores)",
-                cpu.unwrap_or_else(|| "unknown".into())
-            ),
-        ),
-        (
-            "memory",
-            memory.map_or("unknown".into(), |kib| text::size(kib << 10)),
-        ),
-        (
-            "kernel",
-            host::read_kernel_file("/proc/sys/kernel/osrelease")
-                .unwrap_or_else(|| "unknown".into()),
-        ),
+        ("cpu", format!("{cpu} ({cores} cores)")),
+        ("memory", system::memory_bytes().map_or_else(unknown, size)),
+        ("kernel", system::kernel_release().unwrap_or_else(unknown)),
     ];
     if let Some(dir) = dir
         && let Ok(micros) = measure_sync(env, dir, 20)

@@ -102,8 +102,14 @@ impl Suspended {
 }
 
 /// Total time that this machine has been suspended since boot. Never decreases.
-#[cfg(target_os = "linux")]
+#[cfg(any(target_os = "linux", target_os = "macos"))]
 pub fn suspended() -> Duration {
+    // Both clocks of a pair run at the same rate, and the second is that of `Instant`.
+    #[cfg(target_os = "linux")]
+    use libc::{CLOCK_BOOTTIME as WITH_SUSPEND, CLOCK_MONOTONIC as WITHOUT_SUSPEND};
+    #[cfg(target_os = "macos")]
+    use libc::{CLOCK_MONOTONIC_RAW as WITH_SUSPEND, CLOCK_UPTIME_RAW as WITHOUT_SUSPEND};
+
     static SUSPENDED: Suspended = Suspended(AtomicU64::new(0));
     let read = |clock: libc::clockid_t| {
         let mut time = libc::timespec {
@@ -114,12 +120,12 @@ pub fn suspended() -> Duration {
         unsafe { libc::clock_gettime(clock, &mut time) };
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
     };
-    let with_suspend = read(libc::CLOCK_BOOTTIME);
-    SUSPENDED.update(with_suspend, read(libc::CLOCK_MONOTONIC))
+    let with_suspend = read(WITH_SUSPEND);
+    SUSPENDED.update(with_suspend, read(WITHOUT_SUSPEND))
 }
 
 /// Always zero: suspended time is not available on this platform.
-#[cfg(not(target_os = "linux"))]
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
 pub fn suspended() -> Duration {
     Duration::ZERO
 }

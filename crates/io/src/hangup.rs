@@ -16,6 +16,9 @@ const CLOSED_EVENTS: libc::c_short = libc::POLLRDHUP | libc::POLLHUP | libc::POL
 #[cfg(not(target_os = "linux"))]
 const CLOSED_EVENTS: libc::c_short = libc::POLLHUP | libc::POLLERR;
 
+/// macOS refuses to poll more descriptors than its `OPEN_MAX`.
+const MAX_POLLED: usize = 10_240;
+
 /// Tells for each socket whether its peer has closed the connection or its sending half. Does not block. A descriptor
 /// that is not open counts as connected.
 pub fn have_peers_closed(sockets: &[RawFd]) -> Vec<bool> {
@@ -25,9 +28,11 @@ pub fn have_peers_closed(sockets: &[RawFd]) -> Vec<bool> {
         revents: 0,
     };
     let mut polled: Vec<libc::pollfd> = sockets.iter().map(request).collect();
-    // SAFETY: the pointer and the length are those of a live vector. The call only reads the state of descriptors, so
-    // it does no harm if one has been closed or reused. If it fails, no events are set.
-    unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, 0) };
+    for part in polled.chunks_mut(MAX_POLLED) {
+        // SAFETY: the pointer and the length are those of a live slice. The call only reads the state of descriptors,
+        // so it does no harm if one has been closed or reused. If it fails, no events are set.
+        unsafe { libc::poll(part.as_mut_ptr(), part.len() as libc::nfds_t, 0) };
+    }
     let is_closed = |it: &libc::pollfd| it.revents & CLOSED_EVENTS != 0;
     polled.iter().map(is_closed).collect()
 }

@@ -6,8 +6,8 @@
 //! `Instant::now`, `thread::spawn` and similar calls everywhere else.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
-//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `read_gate`, `exec`, `fs`,
-//! `env`, `wal`, `hangup`.
+//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `read_gate`, `exec`, `system`,
+//! `fs`, `env`, `wal`, `hangup`.
 #![deny(missing_docs)]
 
 pub mod checksum;
@@ -25,6 +25,8 @@ mod priority;
 pub mod read_gate;
 pub mod rng;
 pub mod stable_clock;
+#[doc(hidden)]
+pub mod system;
 pub mod wal;
 
 // Former module path, kept for compatibility.

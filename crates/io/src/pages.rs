@@ -14,7 +14,8 @@
 use std::fmt;
 use std::ptr::NonNull;
 
-/// The page size: lengths are rounded up to it, and start addresses are aligned to it.
+/// The smallest page size: lengths are rounded up to it, and start addresses are aligned to it. A kernel with larger
+/// pages rounds further, both when it maps and when it unmaps.
 pub const PAGE_BYTES: usize = 4096;
 
 /// An exclusively owned block of zero-initialized memory.

@@ -68,7 +68,7 @@ pub(crate) fn administrator(dir: &Path) -> Result<Digest, String> {
             .open(&path)?;
         file.write_all(secret.as_bytes())?;
         file.write_all(b"\n")?;
-        file.sync_all()
+        firn_io::fs::os::sync::all(&file)
     };
     write().map_err(|error| format!("{}: {error}", path.display()))?;
     tracing::warn!(

@@ -18,7 +18,7 @@ use crate::http::HttpFrontend;
 use crate::task_health::{Task, TaskHealth};
 use crate::telemetry::history::{self, Resources};
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::{health, process, shard_health};
+use crate::telemetry::{health, shard_health};
 
 /// The name of the task that removes temporary checkpoints.
 pub(crate) const CHECKPOINT_CLEANUP: &str = "checkpoint_cleanup";
@@ -190,7 +190,7 @@ async fn record_history(
                 shard_health::publish(&sampled.core, cluster.health(), metrics.backups.as_deref());
             }
             let resources = Resources {
-                resident_bytes: process::stats().map(|usage| usage.resident_bytes),
+                resident_bytes: firn_io::system::process_stats().map(|usage| usage.resident_bytes),
                 disk_free_bytes: sampled.metrics.disk.free_bytes(),
             };
             let cache = sampled.core.store().engine().cache_stats();

@@ -1,4 +1,5 @@
-//! CPU prefetch hints. Each cache line costs one instruction, which never waits for memory. No-ops except on x86-64.
+//! CPU prefetch hints. Each cache line costs one instruction, which never waits for memory. No-ops except on x86-64
+//! and 64-bit ARM.
 //!
 //! A CPU may drop a hint, and some drop most of a burst. Memory that is needed for certain is therefore *touched*: read
 //! in a tight loop that does not use the results, so that the cache misses overlap.
@@ -43,6 +44,11 @@ fn prefetch(at: *const u8) {
         // prefetch, so it is compiled out there.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(at.cast()) };
     }
-    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
+    #[cfg(all(target_arch = "aarch64", not(miri)))]
+    // SAFETY: a prefetch has no observable effect and cannot fault, whatever the address.
+    unsafe {
+        std::arch::asm!("prfm pldl1keep, [{}]", in(reg) at, options(nostack, readonly, preserves_flags));
+    }
+    #[cfg(any(miri, not(any(target_arch = "x86_64", target_arch = "aarch64"))))]
     let _ = at;
 }

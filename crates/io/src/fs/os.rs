@@ -9,11 +9,12 @@
 //! The operating system's file system.
 //!
 //! Files are opened with `O_CLOEXEC` and accessed at explicit offsets (`pread`, `pwrite`). Short transfers and `EINTR`
-//! are retried here. Files are synced with `fdatasync` and directories with `fsync`. A failed sync is never retried.
+//! are retried here. Files are synced with `fdatasync` and directories with `fsync`; on macOS, both with `F_FULLFSYNC`.
+//! A failed sync is never retried.
 //!
 //! On Linux, `fallocate` reserves space, `sync_file_range` starts writeback, and [`File::map`] creates a shared mapping
 //! whose writes `fdatasync` also persists. On other systems, reserving writes zeros, advice and writeback do nothing,
-//! and files are not mapped.
+//! files are not mapped, and every read counts as one that may wait.
 //!
 //! Writable mappings are used only on file systems that overwrite in place, and a failed write to a mapping is reported
 //! instead of killing the process (see `mapping`). A few file descriptors are reserved for essential writes
@@ -36,6 +37,9 @@ mod lock;
 mod mapping;
 #[cfg(target_os = "linux")]
 mod residency;
+mod space;
+#[doc(hidden)]
+pub mod sync;
 
 /// Bytes of zeros written between two yields of the CPU.
 const YIELD_BYTES: u64 = 256 << 10;
@@ -156,7 +160,7 @@ impl Fs for OsFs {
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         let opened = descriptors::open(|| fs::File::open(dir));
         let handle = on("open directory", dir, opened)?;
-        on("sync directory", dir, handle.sync_all())
+        on("sync directory", dir, sync::all(&handle))
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn FileLock>> {
@@ -168,7 +172,7 @@ impl Fs for OsFs {
     }
 
     fn space(&self, path: &Path) -> Result<Space> {
-        on("query space", path, sys::space(path))
+        on("query space", path, space::of(path))
     }
 
     fn resolve(&self, path: &Path) -> Result<PathBuf> {
@@ -273,7 +277,7 @@ impl File for OsFile {
     }
 
     fn sync_data(&self) -> Result<()> {
-        on("sync", &self.path, self.file.sync_data())
+        on("sync", &self.path, sync::data(&self.file))
     }
 
     fn advise(&self, offset: u64, len: u64, advice: Advice) {
@@ -299,18 +303,15 @@ impl File for OsFile {
 
 #[cfg(target_os = "linux")]
 mod sys {
-    use std::ffi::CString;
     use std::fs;
     use std::io::{self, ErrorKind};
-    use std::mem::MaybeUninit;
     use std::os::fd::AsRawFd;
-    use std::os::unix::ffi::OsStrExt;
     use std::os::unix::fs::{FileExt, OpenOptionsExt};
     use std::path::Path;
     use std::sync::OnceLock;
 
+    use crate::fs::Advice;
     use crate::fs::os::residency::Residency;
-    use crate::fs::{Advice, Space};
 
     /// Opens a file with `O_NOATIME`, because access time checks cost about 3% of a cached read. Only the file's owner
     /// may set the flag, so this falls back to a plain open.
@@ -324,28 +325,6 @@ mod sys {
 
     fn offset(value: u64) -> io::Result<libc::off_t> {
         libc::off_t::try_from(value).map_err(|_| io::Error::from(ErrorKind::FileTooLarge))
-    }
-
-    pub(super) fn space(path: &Path) -> io::Result<Space> {
-        let path = CString::new(path.as_os_str().as_bytes())?;
-        let mut stat = MaybeUninit::<libc::statvfs>::zeroed();
-        let stat = loop {
-            // SAFETY: `path` ends with a zero byte and `stat` is valid for writes of its type.
-            if unsafe { libc::statvfs(path.as_ptr(), stat.as_mut_ptr()) } == 0 {
-                // SAFETY: zeroed bytes are a valid `statvfs` (it holds integers only), and the
-                // call has filled it.
-                break unsafe { stat.assume_init() };
-            }
-            let error = io::Error::last_os_error();
-            if error.kind() != ErrorKind::Interrupted {
-                return Err(error);
-            }
-        };
-        let unit = stat.f_frsize;
-        Ok(Space {
-            available: stat.f_bavail.saturating_mul(unit),
-            total: stat.f_blocks.saturating_mul(unit),
-        })
     }
 
     /// Reserves blocks; an error of kind `Unsupported` where the file system has no such call.
@@ -370,7 +349,7 @@ mod sys {
     /// The reads of one file that must not wait for the disk.
     #[derive(Debug, Default)]
     pub(super) struct NoWaitReads {
-        /// Set once the file system has refused `RWF_NOWAIT`.
+        /// Set once the kernel or the file system has refused `RWF_NOWAIT`.
         fallback: OnceLock<Option<Residency>>,
     }
 
@@ -379,7 +358,7 @@ mod sys {
         pub(super) fn read(&self, file: &fs::File, buf: &mut [u8], start: u64) -> bool {
             if self.fallback.get().is_none() {
                 match read_without_waiting(file, buf, start) {
-                    Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
+                    Err(error) if is_unavailable(&error) => {}
                     read => return read.is_ok_and(|read| read == buf.len()),
                 }
             }
@@ -436,11 +415,18 @@ mod sys {
             return Ok(());
         }
         let error = io::Error::last_os_error();
-        match error.raw_os_error() {
-            // Some sandboxes lack the call, or forbid it.
-            Some(libc::ENOSYS | libc::EOPNOTSUPP | libc::EINVAL | libc::EPERM) => Ok(()),
-            _ => Err(error),
+        if is_unavailable(&error) {
+            return Ok(());
         }
+        Err(error)
+    }
+
+    /// Whether a file system, an old kernel, an emulator or a sandbox lacks the call that failed, or forbids it.
+    fn is_unavailable(error: &io::Error) -> bool {
+        matches!(
+            error.raw_os_error(),
+            Some(libc::ENOSYS | libc::EOPNOTSUPP | libc::EINVAL | libc::EPERM)
+        )
     }
 
     pub(super) use crate::fs::os::mapping::{map, map_to_read};
@@ -452,19 +438,10 @@ mod sys {
     use std::io::{self, ErrorKind};
     use std::path::Path;
 
-    use crate::fs::{Advice, MappedFile, MappedReads, Space};
+    use crate::fs::{Advice, MappedFile, MappedReads};
 
     pub(super) fn open_to_read(options: &fs::OpenOptions, path: &Path) -> io::Result<fs::File> {
         options.open(path)
-    }
-
-    /// The free space is unknown on this platform, so it is reported as unlimited.
-    pub(super) fn space(path: &Path) -> io::Result<Space> {
-        fs::metadata(path)?;
-        Ok(Space {
-            available: u64::MAX,
-            total: u64::MAX,
-        })
     }
 
     pub(super) fn allocate(_: &fs::File, _: u64) -> io::Result<()> {
@@ -534,6 +511,7 @@ mod tests {
         assert_eq!(fs.open(&path, OpenMode::Create).unwrap().len().unwrap(), 0);
         let space = fs.space(dir.path()).unwrap();
         assert!(space.available <= space.total && space.total > 0);
+        assert!(space.total < u64::MAX);
     }
 
     #[test]

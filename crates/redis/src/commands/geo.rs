@@ -286,7 +286,7 @@ impl Shape {
     fn bits(self, latitude: f64) -> u32 {
         let mut size = match self {
             Self::Circle(radius) => radius,
-            Self::Box(width, height) => (width / 2.0).hypot(height / 2.0),
+            Self::Box(width, height) => (width * width + height * height).sqrt() / 2.0,
         };
         if size == 0.0 {
             return BITS;

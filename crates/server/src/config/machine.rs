@@ -10,6 +10,8 @@
 use std::num::NonZero;
 use std::path::{Component, Path, PathBuf};
 
+use firn_io::system;
+
 /// The resources of this process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
@@ -24,15 +26,19 @@ pub struct Machine {
 pub struct MemoryLimit {
     /// The limit, in bytes.
     pub bytes: u64,
-    /// The file that states it.
+    /// The file or the command that states it.
     pub source: PathBuf,
 }
 
 impl Machine {
     /// Asks the operating system.
     pub fn detect() -> Self {
+        let physical = system::memory_bytes().map(|bytes| MemoryLimit {
+            bytes,
+            source: system::MEMORY_SOURCE.into(),
+        });
         Self {
-            memory: memory_limit(Path::new("/"), std::process::id()),
+            memory: memory_limit(physical, Path::new("/"), std::process::id()),
             cpus: std::thread::available_parallelism().map_or(1, NonZero::get) as u64,
         }
     }
@@ -53,13 +59,8 @@ struct Mount {
     point: PathBuf,
 }
 
-/// The lowest memory limit of the process `pid`, according to the `proc` and cgroup file systems below `root`.
-fn memory_limit(root: &Path, pid: u32) -> Option<MemoryLimit> {
-    let meminfo = root.join("proc/meminfo");
-    let physical = number_after(&meminfo, "MemTotal:").map(|kib| MemoryLimit {
-        bytes: kib.saturating_mul(1024),
-        source: meminfo,
-    });
+/// The lowest of `physical` and the limits of the process `pid` in the `proc` and cgroup file systems below `root`.
+fn memory_limit(physical: Option<MemoryLimit>, root: &Path, pid: u32) -> Option<MemoryLimit> {
     let mut limits = Vec::from_iter(physical);
     let cgroups = read(&root.join("proc/self/cgroup"));
     for line in read(&root.join("proc/self/mountinfo")).lines() {
@@ -179,7 +180,6 @@ mod tests {
     use super::*;
 
     const PID: u32 = 77;
-    const MEMINFO: (&str, &str) = ("proc/meminfo", "MemTotal:    1000 kB\nMemFree: 5 kB\n");
     const V1_UNLIMITED: &str = "9223372036854771712\n";
 
     /// The limit that a tree of these files sets, as `BYTES SOURCE`.
@@ -194,7 +194,11 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        let limit = memory_limit(root.path(), PID)?;
+        let physical = MemoryLimit {
+            bytes: 1_024_000,
+            source: root.path().join("proc/meminfo"),
+        };
+        let limit = memory_limit(Some(physical), root.path(), PID)?;
         let source = limit.source.strip_prefix(root.path()).unwrap();
         Some(format!("{} {}", limit.bytes, source.display()))
     }
@@ -207,11 +211,12 @@ mod tests {
 
     #[test]
     fn without_a_cgroup_limit_physical_memory_is_the_limit() {
-        assert_eq!(limit_of("", "", &[]), None);
+        let empty = tempfile::tempdir().unwrap();
+        assert_eq!(memory_limit(None, empty.path(), PID), None);
         let physical = Some("1024000 proc/meminfo".to_owned());
-        assert_eq!(limit_of("nonsense", "a - cgroup", &[MEMINFO]), physical);
+        assert_eq!(limit_of("nonsense", "a - cgroup", &[]), physical);
         for max in ["max\n", "", "-1\n", "2000000\n"] {
-            let files = [MEMINFO, ("cg/a/memory.max", max)];
+            let files = [("cg/a/memory.max", max)];
             assert_eq!(limit_of("0::/a\n", &v2_mount("/"), &files), physical);
         }
     }
@@ -219,7 +224,6 @@ mod tests {
     #[test]
     fn v2_takes_the_lowest_limit_up_the_tree() {
         let mut files = vec![
-            MEMINFO,
             ("memory.max", "1\n"),
             ("cg/other/memory.max", "2\n"),
             ("cg/a/memory.max", "500\n"),
@@ -240,7 +244,6 @@ mod tests {
                       4 1 0:2 / /my\\040cg rw - cgroup cgroup rw,blkio,memory\n\
                       5 1 0:3 / /unified rw - cgroup2 cgroup2 rw\n";
         let files = [
-            MEMINFO,
             ("cpu/a/memory.limit_in_bytes", "1\n"),
             ("my cg/memory.limit_in_bytes", V1_UNLIMITED),
             ("my cg/a/memory.limit_in_bytes", "600\n"),
@@ -254,7 +257,6 @@ mod tests {
     fn a_container_that_mounts_only_its_own_v1_cgroup_sees_hidden_ancestors() {
         let mounts = "4 1 0:2 /pod/one /cg ro - cgroup cgroup rw,memory\n";
         let files = [
-            MEMINFO,
             ("cg/memory.limit_in_bytes", V1_UNLIMITED),
             ("cg/memory.stat", "rss 1\nhierarchical_memory_limit 700\n"),
         ];
@@ -265,12 +267,11 @@ mod tests {
 
     #[test]
     fn a_cgroup_namespace_is_read_through_its_own_mount_or_that_of_the_host() {
-        let files = [MEMINFO, ("cg/memory.max", "800\n")];
+        let files = [("cg/memory.max", "800\n")];
         let limit = |cgroups| limit_of(cgroups, &v2_mount("/"), &files).unwrap();
         assert_eq!(limit("0::/\n"), "800 cg/memory.max");
         assert_eq!(limit("0::/../moved\n"), "1024000 proc/meminfo");
         let files = [
-            MEMINFO,
             ("cg/a/one/in/cgroup.procs", "7\n777\n"),
             ("cg/a/one/memory.max", "100\n"),
             ("cg/a/two/in/cgroup.procs", "5\n77\n"),

@@ -20,8 +20,8 @@ use crate::http::cors::AllowedOrigins;
 use crate::http::{HttpFrontend, RequestHandler};
 use crate::net::timeouts::Activity;
 use crate::task_health::TaskHealth;
+use crate::telemetry::data_disk::DataDisk;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::process::DataDisk;
 
 /// Memory budget for the database behind a [`Loopback`].
 pub const MEMORY_BYTES: usize = 8 << 20;

@@ -19,7 +19,6 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::task_health::Task;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::process;
 
 /// The label `proto` of the metrics.
 const PROTO: &str = "resp";
@@ -65,7 +64,7 @@ impl host::Telemetry for Metrics {
     }
 
     fn process_usage(&self) -> Option<ProcessUsage> {
-        process::stats().map(|stats| ProcessUsage {
+        firn_io::system::process_stats().map(|stats| ProcessUsage {
             user: stats.user,
             system: stats.system,
             resident_bytes: stats.resident_bytes,

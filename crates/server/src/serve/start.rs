@@ -44,9 +44,9 @@ use crate::serve::node::{
 };
 use crate::task_health::TaskHealth;
 use crate::tasks::{self, record_run};
+use crate::telemetry::data_disk::DataDisk;
 use crate::telemetry::logging::LogEvents;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::process::DataDisk;
 
 impl Server {
     /// Opens the database and starts listening. During a long recovery, the HTTP address already answers

@@ -25,12 +25,12 @@ use crate::backup::Backups;
 use crate::cluster::Cluster;
 use crate::departures::Departures;
 use crate::task_health::TaskHealth;
+use crate::telemetry::data_disk::DataDisk;
 use crate::telemetry::health;
 use crate::telemetry::history::History;
 use crate::telemetry::metrics::certificates::CertificateCollector;
 use crate::telemetry::metrics::shards::{ShardCollector, with_shard_label};
 use crate::telemetry::migrations::{MigrationCollector, Migrations};
-use crate::telemetry::process::{self, DataDisk};
 
 mod cache;
 mod certificates;
@@ -321,7 +321,7 @@ struct ProcessCollector;
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
-        let Some(usage) = process::stats() else {
+        let Some(usage) = firn_io::system::process_stats() else {
             return Ok(());
         };
         let used = (usage.user + usage.system).as_secs_f64();

@@ -14,6 +14,7 @@ use std::io;
 use parking_lot::Mutex;
 
 use crate::error::is_out_of_files;
+use crate::system;
 
 /// Size of the reserve: enough for a WAL segment, a manifest, a table, its blob file and their directories.
 const RESERVED_DESCRIPTORS: usize = 8;
@@ -23,8 +24,8 @@ static SPARE: Mutex<Vec<fs::File>> = Mutex::new(Vec::new());
 
 /// How many files this process may have open at once; `None` if there is no limit, or it is not known.
 pub fn limit() -> Option<u64> {
-    let limits = limits().ok()?;
-    (limits.rlim_cur != libc::RLIM_INFINITY).then_some(limits.rlim_cur)
+    let soft = within_kernel_limit(limits().ok()?.rlim_cur);
+    (soft != libc::RLIM_INFINITY).then_some(soft)
 }
 
 /// Raises the soft limit on open files as far as allowed, and returns the new limit. Meant for a program's startup: a
@@ -36,7 +37,7 @@ pub fn raise_limit() -> io::Result<Option<u64>> {
     /// An ample limit that is also accepted where the hard limit is infinite.
     const MAX_LIMIT: libc::rlim_t = 1 << 20;
     let mut limits = limits()?;
-    let wanted = limits.rlim_max.min(MAX_LIMIT);
+    let wanted = within_kernel_limit(limits.rlim_max.min(MAX_LIMIT));
     if limits.rlim_cur < wanted {
         limits.rlim_cur = wanted;
         // SAFETY: `limits` is a valid `rlimit` for the duration of the call.
@@ -57,6 +58,10 @@ fn limits() -> io::Result<libc::rlimit> {
         0 => Ok(limits),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+fn within_kernel_limit(files: libc::rlim_t) -> libc::rlim_t {
+    system::max_files_per_process().map_or(files, |max| files.min(max))
 }
 
 /// Runs an essential open, releasing reserved descriptors if the process has run out.

@@ -455,43 +455,47 @@ mod tests {
 
     use super::*;
 
+    const LEN: usize = 256 << 10;
+    /// Where files are truncated: at the end of a page, whether pages have 4, 16 or 64 KiB.
+    const CUT: u64 = 64 << 10;
+
     /// Truncating a mapped file makes stores fail in the same way as a full disk.
     #[test]
     fn a_failed_store_to_a_mapping_is_reported() {
         let mut file = tempfile::tempfile().unwrap();
-        file.write_all(&[1; 64 << 10]).unwrap();
-        let map = map(&file, 64 << 10).expect("a temporary file can be mapped");
+        file.write_all(&vec![1; LEN]).unwrap();
+        let map = map(&file, LEN as u64).expect("a temporary file can be mapped");
         assert!(map.try_write(100, b"taken"));
-        file.set_len(8 << 10).unwrap();
-        assert!(map.try_write(8000, b"taken"));
+        file.set_len(CUT).unwrap();
+        assert!(map.try_write(CUT - 200, b"taken"));
         // The store's first page exists, but its second does not.
-        assert!(!map.try_write((8 << 10) - 2, &[2; 10_000]));
+        assert!(!map.try_write(CUT - 2, &[2; 10_000]));
         assert!(!map.try_write(100, b"gone"), "later stores fail too");
         drop(map);
-        assert_eq!(file.metadata().unwrap().len(), 8 << 10);
+        assert_eq!(file.metadata().unwrap().len(), CUT);
     }
 
     /// A read past the end of a truncated file fails on all threads.
     #[test]
     fn a_failed_read_is_reported_to_all_readers() {
         let mut file = tempfile::tempfile().unwrap();
-        let bytes: Vec<u8> = (0..64 << 10).map(|i| (i / 251) as u8).collect();
+        let bytes: Vec<u8> = (0..LEN).map(|i| (i / 251) as u8).collect();
         file.write_all(&bytes).unwrap();
         let map = map_to_read(&file).expect("a temporary file can be mapped");
         let mut buf = [0; 5000];
-        for at in [0, 1, 4000, (64 << 10) - 5000] {
+        for at in [0, 1, 4000, LEN - 5000] {
             assert!(map.read(&mut buf, at as u64));
             assert_eq!(buf, bytes[at..at + 5000]);
         }
-        assert!(map.read(&mut [], 64 << 10));
-        for at in [(64 << 10) - 4999, 64 << 10, u64::MAX] {
+        assert!(map.read(&mut [], LEN as u64));
+        for at in [LEN as u64 - 4999, LEN as u64, u64::MAX] {
             assert!(!map.read(&mut buf, at), "there is nothing at {at}");
         }
-        file.set_len(8 << 10).unwrap();
+        file.set_len(CUT).unwrap();
         assert!(map.read(&mut buf, 0));
         std::thread::scope(|scope| {
             for _ in 0..8 {
-                scope.spawn(|| assert!(!map.read(&mut [0; 5000], 4000)));
+                scope.spawn(|| assert!(!map.read(&mut [0; 5000], CUT - 4000)));
             }
         });
         assert!(!map.read(&mut buf, 0), "later reads fail too");
