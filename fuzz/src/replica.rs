@@ -1,6 +1,7 @@
 //! Fuzz targets for Raft entries and messages. Every accepted input must survive an encode and decode round trip.
 
 use bytes::Bytes;
+use firn_io::codec::Reader;
 use firn_replica::command::{Command, Write};
 use firn_replica::message::{Request, Response};
 use firn_replica::types::Entry;
@@ -31,8 +32,10 @@ pub fn replica_command(data: &[u8]) {
         }
     }
     let bytes = Bytes::copy_from_slice(data);
-    if let Ok(write) = Write::from_bytes(bytes.clone(), Vec::new()) {
-        assert_eq!(*write.as_bytes(), bytes);
+    if let Ok(write) = Write::from_bytes(bytes, Vec::new()) {
+        let mut encoded = Vec::new();
+        write.put(&mut encoded, &[]);
+        assert_eq!(Reader::new(&encoded).bytes(), Some(data));
     }
 }
 

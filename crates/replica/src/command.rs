@@ -172,7 +172,7 @@ impl Write {
     }
 
     /// Appends the write as a byte string, with `observations` behind its label.
-    pub(crate) fn put(&self, out: &mut Vec<u8>, observations: &[u8]) {
+    pub fn put(&self, out: &mut Vec<u8>, observations: &[u8]) {
         let label_bytes = self.label.map_or(0, |_| 1 + RequestId::BYTES);
         put_varint_u64(
             out,
