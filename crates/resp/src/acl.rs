@@ -10,6 +10,7 @@
 //! that `ACL LIST` shows all that a user may do, and `ACL SETUSER` accepts what it shows.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use firn_service::access::{Grant, Right, User, secret};
 use firn_service::error::Error;
@@ -17,6 +18,7 @@ use firn_service::redis::spec::{CATEGORIES, ExecMode};
 use firn_service::redis::{DATABASES, database_name, glob};
 
 use crate::auth::may_use_all;
+use crate::clients::wait_for_mailboxes;
 use crate::command::{Allowed, Table};
 use crate::parse::{Args, integer};
 use crate::session::{
@@ -244,6 +246,13 @@ fn wait<T>(s: &Session, work: impl Future<Output = Result<T, Error>>) -> Result<
     Ok(tokio::runtime::Handle::current().block_on(work)?)
 }
 
+/// Waits until this server has closed the idle connections that a change of users has revoked.
+fn wait_for_revocations(session: &Session) {
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    let clients = session.shared.clients.lock().values().cloned().collect();
+    tokio::runtime::Handle::current().block_on(wait_for_mailboxes(clients, TIMEOUT));
+}
+
 pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
     let name = text(args.get(2))?.to_owned();
     let rules = args
@@ -295,6 +304,7 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
         return Err(command_error_with(detail));
     }
     changed?;
+    wait_for_revocations(s);
     s.out.ok();
     Ok(())
 }
@@ -305,6 +315,7 @@ pub(crate) fn deluser(s: &mut Session, args: Args<'_>) -> CommandResult {
     for name in args.from(2).iter() {
         deleted += i64::from(wait(s, service.change_user(text(name)?, |_| Ok(None)))?);
     }
+    wait_for_revocations(s);
     s.out.int(deleted);
     Ok(())
 }

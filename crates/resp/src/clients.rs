@@ -4,12 +4,14 @@
 //! control requests, such as a request to close. The connection polls its mailbox only while it waits.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{
+    AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize, Ordering, fence,
+};
 use std::time::Duration;
 
 use firn_service::redis::reply::Proto;
 use parking_lot::Mutex;
-use tokio::sync::mpsc::{Sender, UnboundedSender};
+use tokio::sync::mpsc::{self, Sender, UnboundedSender};
 
 use crate::invalidation::Invalidation;
 
@@ -23,7 +25,7 @@ pub enum ClientMessage {
     Message(bytes::Bytes),
     /// An invalidation for the client's cache.
     Changed(Invalidation),
-    /// Drop this once the messages before it are sent, or if the client does not read them.
+    /// Drop this once the login is checked and the messages before it are sent, or if the client does not read them.
     Receipt(Sender<()>),
     /// The server is shutting down: finish the pending commands, then close.
     Drain,
@@ -33,6 +35,20 @@ pub enum ClientMessage {
     CheckLogin,
     /// `CLIENT UNBLOCK`. The flag says whether to reply with an error.
     Unblock(bool),
+}
+
+/// Waits until the idle ones of these clients have sent their messages and have applied all changes of users.
+pub(crate) async fn wait_for_mailboxes(clients: Vec<Arc<Client>>, timeout: Duration) {
+    if clients.is_empty() {
+        return;
+    }
+    let (receipt, mut all_dropped) = mpsc::channel(1);
+    fence(Ordering::SeqCst);
+    for client in clients.iter().filter(|client| client.is_idle()) {
+        client.send(ClientMessage::Receipt(receipt.clone()));
+    }
+    drop(receipt);
+    let _ = tokio::time::timeout(timeout, all_dropped.recv()).await;
 }
 
 /// The names that a client has set.

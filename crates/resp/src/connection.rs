@@ -623,7 +623,9 @@ impl Socket {
                 if !self.messages.is_empty() {
                     return Poll::Ready(Ok(None));
                 }
-                self.receipts.clear();
+                if !self.receipts.is_empty() && !session.is_login_outdated() {
+                    self.receipts.clear();
+                }
                 if !self.input_buffer.is_empty() {
                     let before = buffer.len();
                     let spare_capacity = buffer.capacity() - before;

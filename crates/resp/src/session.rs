@@ -390,6 +390,7 @@ impl Session {
             Stop::Command(CommandError::Wait(wait)) => Err(wait.into()),
             Stop::Wait(wait) => Err(wait),
             Stop::Command(error) => {
+                self.current.begins_multi_get = false;
                 self.fail_dependents(row, args, &error);
                 self.fail(row, error);
                 self.finish(row, args, before, true);

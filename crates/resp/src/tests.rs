@@ -185,3 +185,32 @@ async fn the_commands_behind_a_forbidden_multi_or_select_are_refused() {
         )
         .await;
 }
+
+#[tokio::test]
+async fn a_revoked_subscriber_is_gone_when_the_change_is_acknowledged() {
+    let frontend = frontend(0);
+    let mut admin = Client::connect(&frontend);
+    admin
+        .expect(
+            "ACL SETUSER root on >secret ~* &* +@all; AUTH root secret",
+            "+OK +OK",
+        )
+        .await;
+    for (revocation, reply) in [
+        ("ACL SETUSER app resetchannels", "+OK"),
+        ("ACL DELUSER app", ":1"),
+    ] {
+        admin
+            .expect("ACL SETUSER app on >secret &* +@all", "+OK")
+            .await;
+        let mut subscriber = Client::connect(&frontend);
+        subscriber
+            .expect(
+                "AUTH app secret; SUBSCRIBE c",
+                "+OK *3 $9 subscribe $1 c :1",
+            )
+            .await;
+        admin.expect(revocation, reply).await;
+        admin.expect("CLIENT KILL TYPE pubsub", ":0").await;
+    }
+}

@@ -1,7 +1,6 @@
 //! Turns the changefeed into invalidations for tracking clients.
 
 use std::sync::Arc;
-use std::sync::atomic::{Ordering, fence};
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -10,9 +9,8 @@ use firn_service::Caller;
 use firn_service::error::{Error, Result};
 use firn_service::redis::databases::database_among;
 use firn_service::request::watch::{ChangeRef, Sink, WatchQuery};
-use tokio::sync::mpsc;
 
-use crate::clients::{Client, ClientMessage};
+use crate::clients::wait_for_mailboxes;
 use crate::host::Task;
 use crate::shared::Shared;
 use crate::tracking::table::Key;
@@ -70,21 +68,6 @@ impl Sink for Changes {
     }
 }
 
-/// Waits until the idle ones of these clients have sent their invalidations. A client that caches does not send a
-/// request before it uses its cache: it only looks whether an invalidation has arrived.
-async fn wait_until_sent(clients: Vec<Arc<Client>>) {
-    if clients.is_empty() {
-        return;
-    }
-    let (receipt, mut all_dropped) = mpsc::channel(1);
-    fence(Ordering::SeqCst);
-    for client in clients.iter().filter(|client| client.is_idle()) {
-        client.send(ClientMessage::Receipt(receipt.clone()));
-    }
-    drop(receipt);
-    let _ = tokio::time::timeout(SEND_TIMEOUT, all_dropped.recv()).await;
-}
-
 /// Sends the invalidations for changes, and for keys that have expired.
 async fn invalidate(shared: &Shared, changes: Changes) {
     let mut clients = if changes.is_all {
@@ -100,7 +83,8 @@ async fn invalidate(shared: &Shared, changes: Changes) {
         store.backend.expiry_horizon_ms()
     };
     clients.extend(shared.trackers.changed(&changes.keys, now_ms));
-    wait_until_sent(clients).await;
+    // A client that caches sends no request before it uses its cache. It only looks for an invalidation.
+    wait_for_mailboxes(clients, SEND_TIMEOUT).await;
 }
 
 /// Like [`follow`], over all shards. Also ends when the store is no longer sharded.
@@ -224,7 +208,12 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: impl Future<Output = ()>, tas
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let newest = shared.core.store().engine().last_seqno().0;
-            wait_until_sent(shared.trackers.invalidate_all(Some(newest + 1))).await;
+            // A client that caches sends no request before it uses its cache. It only looks for an invalidation.
+            wait_for_mailboxes(
+                shared.trackers.invalidate_all(Some(newest + 1)),
+                SEND_TIMEOUT,
+            )
+            .await;
             progress.advance(newest);
         }
     };
