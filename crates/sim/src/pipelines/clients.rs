@@ -139,7 +139,10 @@ impl Clients {
                 }
                 let mut requests = vec![Request::select(database)];
                 requests.extend(unread.into_iter().take(FINAL_READS).map(Request::read));
-                if let Some(mut connection) = self.connect(&mut rng) {
+                // A voter may stay down for good before any client has seen it upgraded. It runs no command then.
+                if let Some(node) = self.access.any_node(&mut rng)
+                    && let Some(mut connection) = self.connect_to(node, &mut rng)
+                {
                     self.exchange(&mut connection, &requests, Duration::MAX, &mut rng)
                         .await?;
                 }
@@ -191,11 +194,15 @@ impl Clients {
 
     fn connect(&self, rng: &mut Rng) -> Option<Connection> {
         let node = self.access.any_node(rng)?;
-        // A node that lacks the namespace would create it on the blocking pool, which cannot wait here.
-        node.node.db().namespace(SECOND_DATABASE).ok()?;
         if !self.upgraded.lock().allow(&self.access.nodes, &node) {
             return None;
         }
+        self.connect_to(node, rng)
+    }
+
+    fn connect_to(&self, node: Endpoint, rng: &mut Rng) -> Option<Connection> {
+        // A node that lacks the namespace would create it on the blocking pool, which cannot wait here.
+        node.node.db().namespace(SECOND_DATABASE).ok()?;
         // A server does this when it starts.
         node.core.store().refresh_access().ok()?;
         let (stream, far_end) = tokio::io::duplex(BUFFER_BYTES[rng.index(BUFFER_BYTES.len())]);
