@@ -7,8 +7,6 @@ use std::path::Path;
 use firn_api::text::{utf16_order, without_mark};
 use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use flate2::bufread::MultiGzDecoder;
-use ruzstd::decoding::errors::{FrameDecoderError as Error, ReadFrameHeaderError as HeaderError};
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use crate::error::{Failure, Result};
 use crate::files;
@@ -34,7 +32,7 @@ fn decompressed(mut input: Input) -> Result<Input> {
     let rejoined = BufReader::new(Cursor::new(first.clone()).chain(input));
     Ok(boxed(match compression {
         Some("gzip") => decompressor("gzip", MultiGzDecoder::new(rejoined)),
-        Some(name) => decompressor(name, Frames::new(rejoined)),
+        Some(name) => decompressor(name, zstd::Decoder::with_buffer(rejoined)?),
         None => Box::new(rejoined),
     }))
 }
@@ -156,76 +154,6 @@ impl<R: Read> Read for Decompressor<R> {
                 format!("{}: {detail}", self.name),
             )
         })
-    }
-}
-
-/// A Zstandard reader that supports concatenated frames.
-struct Frames<R> {
-    from: R,
-    frame: FrameDecoder,
-    /// Whether a frame is being decoded.
-    is_open: bool,
-}
-
-impl<R: BufRead> Frames<R> {
-    fn new(from: R) -> Self {
-        Self {
-            from,
-            frame: FrameDecoder::new(),
-            is_open: false,
-        }
-    }
-
-    /// Starts the next frame. Returns `false` at the end of the input.
-    fn open(&mut self) -> io::Result<bool> {
-        while !self.from.fill_buf()?.is_empty() {
-            match self.frame.init(&mut self.from) {
-                Ok(()) => return Ok(true),
-                // Skippable frames hold no data.
-                Err(Error::ReadFrameHeaderError(HeaderError::SkipFrame { length, .. })) => {
-                    let mut skipped = self.from.by_ref().take(length.into());
-                    io::copy(&mut skipped, &mut io::sink())?;
-                }
-                Err(error) => return Err(decode_error(error)),
-            }
-        }
-        Ok(false)
-    }
-}
-
-/// Converts a decoder error. Truncated input becomes `UnexpectedEof`, as it does for gzip.
-fn decode_error(error: Error) -> io::Error {
-    let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
-    while let Some(this) = cause {
-        let io_error = this.downcast_ref::<io::Error>();
-        if io_error.is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof) {
-            return io::ErrorKind::UnexpectedEof.into();
-        }
-        cause = this.source();
-    }
-    io::Error::other(error)
-}
-
-impl<R: BufRead> Read for Frames<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.is_open || self.open()? {
-            self.is_open = true;
-            while self.frame.can_collect() == 0 && !self.frame.is_finished() {
-                let one = BlockDecodingStrategy::UptoBlocks(1);
-                let decoded = self.frame.decode_blocks(&mut self.from, one);
-                decoded.map_err(decode_error)?;
-            }
-            let read = self.frame.read(buffer)?;
-            if read > 0 || buffer.is_empty() {
-                return Ok(read);
-            }
-            let stored = self.frame.get_checksum_from_data();
-            if stored.is_some() && stored != self.frame.get_calculated_checksum() {
-                return Err(io::Error::other("wrong checksum"));
-            }
-            self.is_open = false;
-        }
-        Ok(0)
     }
 }
 
