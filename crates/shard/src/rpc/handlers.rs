@@ -2,7 +2,6 @@
 //!
 //! It holds the components weakly, because they hold the table in order to send calls.
 
-use std::any::Any;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
@@ -10,22 +9,19 @@ use firn_replica::transport::BoxFuture;
 use firn_replica::wire::{Reader, Wire};
 use firn_store::error::{Error, Result};
 
-use crate::rpc::Rpc;
-use crate::rpc::message::{Call, Serve};
+use crate::rpc::erased::{AnyCall as _, AnyValue, Properties, downcast};
+use crate::rpc::message::{Call, Header, Serve, encode_response};
 
 /// The number of values of a call's kind.
 const KINDS: usize = 1 << u8::BITS;
 
-type ServeFn<C> = Box<dyn Fn(C) -> BoxFuture<'static, Result<<C as Call>::Reply>> + Send + Sync>;
-
-/// Decodes a call, serves it, and encodes the response.
-pub(super) type AnswerFn = for<'a> fn(&'a Rpc, &'a [u8]) -> BoxFuture<'a, Option<Vec<u8>>>;
+type ServeFn = Box<dyn Fn(AnyValue) -> BoxFuture<'static, Result<AnyValue>> + Send + Sync>;
 
 /// Serves one kind of call.
 pub(super) struct Handler {
-    /// The [`ServeFn`] of the call's type, so that a call to this node is not encoded.
-    serve: Box<dyn Any + Send + Sync>,
-    pub(super) answer: AnswerFn,
+    pub(super) decode_call: fn(&[u8]) -> Option<(Properties, AnyValue)>,
+    pub(super) serve: ServeFn,
+    pub(super) encode_reply: fn(Header, AnyValue) -> Vec<u8>,
     /// Runs the decoders of the call and of its response, for fuzzing.
     pub(super) check_decoders: fn(&[u8]) -> usize,
 }
@@ -46,18 +42,20 @@ impl fmt::Debug for Handlers {
 }
 
 impl Handlers {
-    pub(super) fn insert<C: Serve>(&self, server: &Arc<C::Server>, answer: AnswerFn) {
+    pub(super) fn insert<C: Serve>(&self, server: &Arc<C::Server>) {
         let server = Arc::downgrade(server);
-        let serve: ServeFn<C> = Box::new(move |call| {
+        let serve: ServeFn = Box::new(move |call| {
             let server = server.upgrade();
             Box::pin(async move {
                 let server = server.ok_or_else(Error::shutting_down)?;
-                call.serve(&server).await
+                let reply = downcast::<C>(call)?.serve(&server).await?;
+                Ok(Box::new(reply) as AnyValue)
             })
         });
         let handler = Handler {
-            serve: Box::new(serve),
-            answer,
+            decode_call: decode_call::<C>,
+            serve,
+            encode_reply: encode_reply::<C::Reply>,
             check_decoders: check_decoders::<C>,
         };
         let is_new = self.0[usize::from(C::KIND)].set(handler).is_ok();
@@ -67,12 +65,15 @@ impl Handlers {
     pub(super) fn get(&self, kind: u8) -> Option<&Handler> {
         self.0[usize::from(kind)].get()
     }
+}
 
-    /// Passes a call to its component. `None` if none has registered for it.
-    pub(super) fn serve<C: Call>(&self, call: C) -> Option<BoxFuture<'static, Result<C::Reply>>> {
-        let serve = self.get(C::KIND)?.serve.downcast_ref::<ServeFn<C>>()?;
-        Some(serve(call))
-    }
+fn decode_call<C: Call>(bytes: &[u8]) -> Option<(Properties, AnyValue)> {
+    let call = C::from_bytes(bytes)?;
+    Some((call.properties(), Box::new(call)))
+}
+
+fn encode_reply<R: Wire + 'static>(header: Header, reply: AnyValue) -> Vec<u8> {
+    encode_response(header, &downcast::<R>(reply))
 }
 
 /// Returns how many of the two decoders accept the start of `bytes`.

@@ -224,6 +224,12 @@ pub(crate) fn encode_response<R: Wire>(header: Header, result: &Result<R>) -> Ve
 }
 
 pub(crate) fn decode_response<R: Wire>(response: &[u8]) -> Option<(Header, Result<R>)> {
+    let (header, result) = split_response(response)?;
+    Some((header, Wire::from_bytes(result)?))
+}
+
+/// The header and the encoded result.
+pub(super) fn split_response(response: &[u8]) -> Option<(Header, &[u8])> {
     let mut r = Reader::new(response.strip_prefix(&[VERSION])?);
     let ((leader, leader_address), version) = Wire::get(&mut r)?;
     let header = Header {
@@ -231,5 +237,5 @@ pub(crate) fn decode_response<R: Wire>(response: &[u8]) -> Option<(Header, Resul
         leader_address,
         version,
     };
-    Some((header, Wire::from_bytes(r.rest())?))
+    Some((header, r.rest()))
 }

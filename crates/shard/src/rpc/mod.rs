@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `transport` | the interface to the network |
 //! | `message` | the format of calls |
+//! | `erased` | calls without their types |
 //! | `link` | what this node knows about a shard from its replies |
 //! | `handlers` | finds the component that serves a call |
 //! | `departure` | ends the calls of a node that stops |
@@ -14,6 +15,7 @@
 //! | `send`, `receive` | the two ends of a call |
 
 mod departure;
+mod erased;
 pub(crate) mod handlers;
 pub mod link;
 pub mod message;

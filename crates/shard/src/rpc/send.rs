@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_replica::shard::ShardId;
+use firn_replica::transport::BoxFuture;
 use firn_replica::transport::TransportError;
 use firn_store::backoff::Backoff;
 use firn_store::error::{Error, Result};
@@ -11,7 +12,8 @@ use tokio::time::sleep;
 
 use crate::members::list::{ShardMember, unavailable};
 use crate::rpc::Rpc;
-use crate::rpc::message::{Call, Header, decode_response, encode_request, kind};
+use crate::rpc::erased::{AnyCall, AnyValue, downcast};
+use crate::rpc::message::{Call, Header, kind, split_response};
 use crate::rpc::transport::ShardPeer;
 
 /// The first and the longest pause before a call is sent to another node.
@@ -25,7 +27,7 @@ impl Rpc {
     /// The call's own error; `no_leader` if no node served it in time; `outcome_unknown` if it may have been served,
     /// and is not repeatable or [is a change](Call::is_change). Any other call that fails may have been served, too.
     pub async fn call_shard<C: Call>(&self, shard: ShardId, call: &C) -> Result<C::Reply> {
-        Ok(self.call_shard_node(shard, call).await?.1)
+        downcast(self.send_to_shard(shard, call).await?.1)
     }
 
     /// Like [`Rpc::call_shard`], and also returns the node that served the call.
@@ -34,22 +36,35 @@ impl Rpc {
         shard: ShardId,
         call: &C,
     ) -> Result<(ShardPeer, C::Reply)> {
-        let is_step = matches!(C::KIND, kind::STEP | kind::STEP_WITH_ID | kind::SETTLE);
-        if !is_step && !kind::CATALOG_KINDS.contains(&C::KIND) {
-            self.members.require_membership()?;
-        }
-        if self.outage_of(shard).is_none() {
-            return self.call_until_served(shard, call).await;
-        }
-        Box::pin(self.call_during_outage(shard, call)).await
+        let (peer, reply) = self.send_to_shard(shard, call).await?;
+        Ok((peer, downcast(reply)?))
     }
 
-    async fn call_during_outage<C: Call>(
+    fn send_to_shard<'a>(
+        &'a self,
+        shard: ShardId,
+        call: &'a dyn AnyCall,
+    ) -> BoxFuture<'a, Result<(ShardPeer, AnyValue)>> {
+        Box::pin(async move {
+            let kind = call.properties().kind;
+            let is_step = matches!(kind, kind::STEP | kind::STEP_WITH_ID | kind::SETTLE);
+            if !is_step && !kind::CATALOG_KINDS.contains(&kind) {
+                self.members.require_membership()?;
+            }
+            if self.outage_of(shard).is_none() {
+                return self.call_until_served(shard, call).await;
+            }
+            Box::pin(self.call_during_outage(shard, call)).await
+        })
+    }
+
+    async fn call_during_outage(
         &self,
         shard: ShardId,
-        call: &C,
-    ) -> Result<(ShardPeer, C::Reply)> {
-        if !call.is_repeatable() || call.is_change() {
+        call: &dyn AnyCall,
+    ) -> Result<(ShardPeer, AnyValue)> {
+        let properties = call.properties();
+        if !properties.is_repeatable || properties.is_change {
             self.require_shard_up(shard).await?;
             return self.call_until_served(shard, call).await;
         }
@@ -61,23 +76,24 @@ impl Rpc {
         }
     }
 
-    async fn call_until_served<C: Call>(
+    async fn call_until_served(
         &self,
         shard: ShardId,
-        call: &C,
-    ) -> Result<(ShardPeer, C::Reply)> {
+        call: &dyn AnyCall,
+    ) -> Result<(ShardPeer, AnyValue)> {
+        let properties = call.properties();
         let deadline = self.store.clock().monotonic() + self.members.request_timeout();
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut may_have_changed = false;
         loop {
-            let error = match self.try_shard(shard, call).await {
+            let error = match self.send_once(shard, call).await {
                 Ok(served) => return Ok(served),
                 Err(error) => error,
             };
-            may_have_changed |= error.code == Code::OutcomeUnknown && call.is_change();
+            may_have_changed |= error.code == Code::OutcomeUnknown && properties.is_change;
             let may_retry = match error.code {
                 Code::NoLeader => true,
-                Code::OutcomeUnknown => call.is_repeatable(),
+                Code::OutcomeUnknown => properties.is_repeatable,
                 _ => false,
             };
             if !may_retry {
@@ -102,8 +118,13 @@ impl Rpc {
         shard: ShardId,
         call: &C,
     ) -> Result<(ShardPeer, C::Reply)> {
-        let peer = self.choose_node(shard, call.needs_leader())?;
-        let reply = self.call_node(&peer, call).await?;
+        let (peer, reply) = self.send_once(shard, call).await?;
+        Ok((peer, downcast(reply)?))
+    }
+
+    async fn send_once(&self, shard: ShardId, call: &dyn AnyCall) -> Result<(ShardPeer, AnyValue)> {
+        let peer = self.choose_node(shard, call.properties().needs_leader)?;
+        let reply = self.send_to_node(&peer, call).await?;
         Ok((peer, reply))
     }
 
@@ -161,51 +182,62 @@ impl Rpc {
     /// # Errors
     /// The call's own error; `no_leader` if it was not served; `outcome_unknown` if it may have been.
     pub async fn call_node<C: Call>(&self, peer: &ShardPeer, call: &C) -> Result<C::Reply> {
-        self.check_standing_for::<C>()?;
-        let identity = self.members.shard_state()?.identity;
-        if peer.shard == identity.shard && peer.node == self.members.shard_node()?.id() {
-            return self.serve_call(call.clone()).await;
-        }
-        let not_served = |cause: String| Error::new(Code::NoLeader, cause);
-        let Some(transport) = self.transport.get() else {
-            return Err(not_served("this node is still starting".into()));
-        };
-        self.store.backend.wait_thawed().await;
-        // Wait longer than the receiver, whose own timeout yields a more exact error.
-        let request = encode_request(identity.shard, call).into();
-        let timeout = self.members.request_timeout() * 3 / 2;
-        let unknown = |cause: &dyn std::fmt::Display| {
-            let shard = peer.shard;
-            let node = peer.node;
-            let detail = format!("the request to node {node} of shard {shard} failed: {cause}");
-            Error::new(Code::OutcomeUnknown, detail)
-        };
-        let (header, result) = match transport.call(identity, peer, request, timeout).await {
-            Ok(response) => match decode_response(&response) {
-                Some((header, result)) => (Some(header), result),
-                None => (None, Err(unknown(&"its response cannot be decoded"))),
-            },
-            Err(TransportError::Unreachable(cause)) => {
-                // The transport names the node in some of its errors.
-                let node = format!("node {} at {}: ", peer.node, peer.address);
-                let cause = cause.strip_prefix(&node).unwrap_or(&cause);
-                (None, Err(not_served(format!("{node}{cause}"))))
+        downcast(self.send_to_node(peer, call).await?)
+    }
+
+    fn send_to_node<'a>(
+        &'a self,
+        peer: &'a ShardPeer,
+        call: &'a dyn AnyCall,
+    ) -> BoxFuture<'a, Result<AnyValue>> {
+        Box::pin(async move {
+            let properties = call.properties();
+            self.check_standing_for(properties.kind)?;
+            let identity = self.members.shard_state()?.identity;
+            if peer.shard == identity.shard && peer.node == self.members.shard_node()?.id() {
+                return self.serve_call(properties, call.to_value()).await;
             }
-            Err(error) => (None, Err(unknown(&error))),
-        };
-        let result = result.map_err(|error| match error.code {
-            Code::ShuttingDown => not_served(format!("node {} is shutting down", peer.node)),
-            _ => error,
-        });
-        let code = result.as_ref().err().map(|error| error.code);
-        let has_failed = matches!(code, Some(Code::NoLeader | Code::OutcomeUnknown));
-        match code {
-            _ if has_failed => self.stats.forwarded_failed.add(1),
-            Some(Code::WrongShard) => self.stats.forwarded_refused.add(1),
-            _ => self.stats.forwarded_ok.add(1),
-        }
-        self.update_link(peer, header, has_failed);
-        result
+            let not_served = |cause: String| Error::new(Code::NoLeader, cause);
+            let Some(transport) = self.transport.get() else {
+                return Err(not_served("this node is still starting".into()));
+            };
+            self.store.backend.wait_thawed().await;
+            // Wait longer than the receiver, whose own timeout yields a more exact error.
+            let request = call.encode(identity.shard).into();
+            let timeout = self.members.request_timeout() * 3 / 2;
+            let unknown = |cause: &dyn std::fmt::Display| {
+                let shard = peer.shard;
+                let node = peer.node;
+                let detail = format!("the request to node {node} of shard {shard} failed: {cause}");
+                Error::new(Code::OutcomeUnknown, detail)
+            };
+            let (header, result) = match transport.call(identity, peer, request, timeout).await {
+                Ok(response) => match decode_response(call, &response) {
+                    Some((header, result)) => (Some(header), result),
+                    None => (None, Err(unknown(&"its response cannot be decoded"))),
+                },
+                Err(TransportError::Unreachable(cause)) => {
+                    // The transport names the node in some of its errors.
+                    let node = format!("node {} at {}: ", peer.node, peer.address);
+                    let cause = cause.strip_prefix(&node).unwrap_or(&cause);
+                    (None, Err(not_served(format!("{node}{cause}"))))
+                }
+                Err(error) => (None, Err(unknown(&error))),
+            };
+            let result = result.map_err(|error| match error.code {
+                Code::ShuttingDown => not_served(format!("node {} is shutting down", peer.node)),
+                _ => error,
+            });
+            let code = result.as_ref().err().map(|error| error.code);
+            let has_failed = matches!(code, Some(Code::NoLeader | Code::OutcomeUnknown));
+            match code {
+                _ if has_failed => self.stats.forwarded_failed.add(1),
+                Some(Code::WrongShard) => self.stats.forwarded_refused.add(1),
+                _ => self.stats.forwarded_ok.add(1),
+            }
+            self.update_link(peer, header, has_failed);
+            result
+        })
     }
 
     /// Records a shard's version, and chooses the node for the next call: the leader, or else another node.
@@ -231,4 +263,9 @@ impl Rpc {
             }
         });
     }
+}
+
+fn decode_response(call: &dyn AnyCall, response: &[u8]) -> Option<(Header, Result<AnyValue>)> {
+    let (header, result) = split_response(response)?;
+    Some((header, call.decode_result(result)?))
 }
