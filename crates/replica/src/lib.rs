@@ -51,7 +51,7 @@
 //! runs on one thread with seeded random numbers. This lets `firn-sim` simulate whole clusters, including power
 //! failures and partitions, reproducibly from a seed.
 //!
-//! Module order, bottom first (a module uses only modules before it in this list): `planted`, `sim_control`,
+//! Module order, bottom first (a module uses only modules before it in this list): `planted`, `tasks`, `sim_control`,
 //! `task_report`, `batching`, `time`, `clock_offset`, `codec`, `wire`, `types`, `log_retention`, `outcome`,
 //! `request_id`, `receipts`, `observation`, `condition_keys`, `index_marks`, `shard`, `command`, `history`, `digest`,
 //! `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `machine`, `adopt`, `transport`, `transfer`,
@@ -88,6 +88,7 @@ pub mod request_id;
 pub mod shard;
 pub mod sim_control;
 pub mod task_report;
+pub mod tasks;
 mod time;
 pub mod transfer;
 pub mod transport;

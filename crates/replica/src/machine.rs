@@ -65,6 +65,7 @@ use crate::planted::{self, Bug};
 use crate::receipts::{Label, Receipts};
 use crate::shard::apply::ShardApplier;
 use crate::shard::{Fence, ShardState, ShardView};
+use crate::tasks;
 use crate::types::{Entry, LogId, Membership, NodeId, Payload};
 use crate::wire::Wire as _;
 
@@ -1029,14 +1030,9 @@ impl StateMachine {
         priority: Priority,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (sender, receiver) = oneshot::channel();
         let machine = self.clone();
-        let job = move || {
-            // The caller may be gone if the node is shutting down.
-            let _ = sender.send(work(&machine));
-        };
-        exec.submit(priority, Box::new(job));
-        receiver.await.unwrap_or(Err(Error::Closed))
+        let result = tasks::submit(exec, priority, move || work(&machine));
+        result.await.unwrap_or(Err(Error::Closed))
     }
 
     /// Verifies a received snapshot in full before it is used, so that corruption does not spread between nodes.

@@ -85,6 +85,7 @@ use crate::replicator::{MemberChange, ReadLevel, ReadPoint, Replicator, Role, St
 use crate::shard::{Fence, ShardView};
 use crate::sim_control::{self, SimProcess};
 use crate::task_report::TaskReporter;
+use crate::tasks;
 use crate::time::ClusterTime;
 use crate::transfer::SnapshotReceiver;
 use crate::transport::{BoxFuture, Peer};
@@ -629,15 +630,12 @@ impl Inner {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (sender, receiver) = oneshot::channel();
         let inner = Arc::clone(self);
-        let job = move || {
-            // The caller may have dropped the receiver.
-            let _ = sender.send(work(&inner));
-        };
         // High priority, because closing the engine waits for compactions, which need the low-priority threads.
-        self.node_env.env.exec.submit(Priority::High, Box::new(job));
-        receiver.await.unwrap_or(Err(Error::Closed))
+        let result = tasks::submit(&*self.node_env.env.exec, Priority::High, move || {
+            work(&inner)
+        });
+        result.await.unwrap_or(Err(Error::Closed))
     }
 
     /// Runs work that needs no disk in the background. Returns `None` if the node is closing.
@@ -645,13 +643,7 @@ impl Inner {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let (sender, receiver) = oneshot::channel();
-        let job = move || {
-            // The caller may have dropped the receiver.
-            let _ = sender.send(work());
-        };
-        self.node_env.compute.submit(Priority::High, Box::new(job));
-        receiver.await.ok()
+        tasks::submit(&*self.node_env.compute, Priority::High, work).await
     }
 
     fn fail_all(&self, error: &dyn Fn() -> Error) {

@@ -20,10 +20,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
+
+use crate::tasks;
 
 thread_local! {
     static CURRENT: RefCell<Option<Arc<SimProcess>>> = const { RefCell::new(None) };
@@ -111,15 +114,15 @@ impl SimProcess {
         self: &Arc<Self>,
         future: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        self.spawn_on(&Handle::current(), future)
+        self.spawn_on(&Handle::current(), Box::pin(future))
     }
 
     fn spawn_on<T: Send + 'static>(
         self: &Arc<Self>,
         handle: &Handle,
-        future: impl Future<Output = T> + Send + 'static,
+        future: BoxFuture<'static, T>,
     ) -> JoinHandle<T> {
-        let task = handle.spawn(run_in_process(Some(Arc::clone(self)), future));
+        let task = tasks::spawn_on(handle, run_in_process(Some(Arc::clone(self)), future));
         let state = &mut *self.state.lock();
         if state.is_killed {
             task.abort();
@@ -191,9 +194,10 @@ pub(crate) fn spawn<T: Send + 'static>(
     process: Option<&Arc<SimProcess>>,
     future: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
+    let future = Box::pin(future);
     match process {
         Some(process) => process.spawn_on(handle, future),
-        None => handle.spawn(future),
+        None => tasks::spawn_boxed(Some(handle), future),
     }
 }
 

@@ -55,6 +55,7 @@ use crate::message::{
     MAX_CHUNK_BYTES, MAX_FILE_NAME_BYTES, MAX_SNAPSHOT_FILES, Refusal, Request, Response,
     SnapshotChunk, SnapshotFile, SnapshotMeta,
 };
+use crate::tasks;
 use crate::transport::{BoxFuture, Class, Peer, Transport, TransportError};
 use crate::types::{LogId, Vote};
 
@@ -98,14 +99,9 @@ async fn in_background<T: Send + 'static>(
     env: &Env,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (sender, receiver) = oneshot::channel();
-    let job = move || {
-        // The caller may have been cancelled.
-        let _ = sender.send(work());
-    };
     // The peer is waiting, so do not queue behind compactions.
-    env.exec.submit(Priority::High, Box::new(job));
-    receiver.await.unwrap_or(Err(Error::Closed))
+    let result = tasks::submit(&*env.exec, Priority::High, work);
+    result.await.unwrap_or(Err(Error::Closed))
 }
 
 /// Hashes the first `bytes` of a file, in several jobs. Returns `None` if the file is shorter.

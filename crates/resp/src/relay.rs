@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_replica::tasks;
 use firn_replica::transport::Transport;
 use firn_replica::{NodeId, Replicator};
 use firn_service::Core;
@@ -121,7 +122,7 @@ impl Relay {
         let run = Arc::clone(&link).run(Arc::clone(&self.notifications));
         Running {
             link,
-            task: self.runtime.spawn(run).abort_handle(),
+            task: tasks::spawn_on(&self.runtime, run).abort_handle(),
             has_resp: false,
         }
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_replica::tasks;
 use firn_service::message::{FAILOVER_CHANNEL, Message};
 use firn_service::redis::reply::ReplyBuffer;
 
@@ -185,7 +186,7 @@ pub(crate) fn hand_over(shared: &Shared) -> bool {
     else {
         return false;
     };
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         match cluster.transfer_leadership().await {
             Ok(node) => tracing::info!(node, "SENTINEL FAILOVER transferred leadership"),
             Err(error) => tracing::warn!(%error, "SENTINEL FAILOVER failed"),

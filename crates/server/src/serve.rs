@@ -149,7 +149,7 @@ impl Server {
         // Every connection holds a sender, so `recv` returns when the last connection ends.
         let (alive, mut all_closed) = mpsc::channel::<()>(1);
         for resp in [self.resp, self.sentinel].into_iter().flatten() {
-            tokio::spawn(resp.serve(stopping.clone(), alive.clone()));
+            firn_replica::tasks::spawn(resp.serve(stopping.clone(), alive.clone()));
         }
         tasks::spawn_all(&self.frontend, &stopping);
         if let Some(backups) = &self.backups {
@@ -305,7 +305,8 @@ impl Server {
             Arc::clone(backups).finish(FINAL_UPLOAD_TIMEOUT).await;
         }
         let task_core = core.clone();
-        let removal = tokio::task::spawn_blocking(move || task_core.remove_temp_checkpoints());
+        let removal =
+            firn_replica::tasks::spawn_blocking(move || task_core.remove_temp_checkpoints());
         if let Ok(Err(error)) = removal.await {
             tracing::warn!(%error, "cannot remove temporary checkpoints; the next start will retry");
         }
@@ -316,7 +317,7 @@ impl Server {
             belonging::save_positions(&core, &notes).await;
             cluster.close(remaining).await.map_err(ServeError::from)
         } else {
-            let closing = tokio::task::spawn_blocking(move || {
+            let closing = firn_replica::tasks::spawn_blocking(move || {
                 let synced = core.store().engine().sync();
                 core.store().engine().close_within(remaining).and(synced)
             });

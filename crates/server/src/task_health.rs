@@ -23,6 +23,8 @@ use firn_api::duration;
 use firn_api::status::{TaskState, TaskStatus};
 use firn_io::clock::Clock;
 use firn_replica::task_report::{TaskEvent, TaskReporter};
+use firn_replica::tasks;
+use firn_replica::transport::BoxFuture;
 use parking_lot::Mutex;
 use tracing::Level;
 
@@ -274,7 +276,11 @@ impl Task {
         F: Future<Output = ()> + Send + 'static,
     {
         let work = Box::pin(work(self.clone()));
-        tokio::spawn(async move {
+        self.spawn_boxed(work);
+    }
+
+    fn spawn_boxed(self, work: BoxFuture<'static, ()>) {
+        tasks::spawn(async move {
             let _guard = self.panic_guard();
             work.await;
         });

@@ -6,6 +6,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::status::TaskState;
 use firn_replica::Node;
+use firn_replica::tasks;
 use firn_service::Core;
 use firn_service::error::Result;
 use firn_service::redis::search::{Swept, Upkeep};
@@ -55,7 +56,7 @@ pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Ph
             cluster.node().clone(),
         );
         let mut phase = phase.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             tokio::select! {
                 () = departures.watch(&node) => {}
                 () = reached(&mut phase, Phase::Draining) => {}
@@ -64,7 +65,7 @@ pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Ph
     }
     let tasks = Arc::clone(tasks);
     let mut phase = phase.clone();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         while pause(&mut phase, SECOND).await {
             tasks.check();
         }

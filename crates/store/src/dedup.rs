@@ -10,6 +10,7 @@
 //! An entry expires some time after its slot's last use. A write that is not a command has no reply, and
 //! [its receipt](firn_replica::receipts) serves the same purpose.
 
+use firn_replica::tasks;
 use tokio::runtime::Handle;
 
 pub use firn_replica::request_id::{OnCancel, RequestId, RequestStatus, Slots};
@@ -29,6 +30,6 @@ pub const REPLY_LOST: &str = "the request was applied, but its reply is lost";
 /// Nothing depends on the result.
 pub fn withdraw(settlement: impl Future<Output: Send> + Send + 'static) {
     if let Ok(runtime) = Handle::try_current() {
-        runtime.spawn(settlement);
+        tasks::spawn_on(&runtime, settlement);
     }
 }

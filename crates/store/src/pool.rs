@@ -6,7 +6,8 @@ use firn_api::code::Code;
 use firn_io::exec::{Executor, Priority};
 use firn_io::read_gate::ReadGate;
 use firn_replica::task_report::TaskReporter;
-use tokio::sync::{oneshot, watch};
+use firn_replica::tasks;
+use tokio::sync::watch;
 
 use crate::error::{Error, Result};
 
@@ -37,14 +38,19 @@ impl Pool {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        let (sender, receiver) = oneshot::channel();
+        self.run_boxed(Box::new(work)).await
+    }
+
+    /// [`Pool::run`], compiled once for each type of result.
+    pub(crate) async fn run_boxed<T: Send + 'static>(
+        &self,
+        work: Box<dyn FnOnce() -> T + Send>,
+    ) -> Result<T> {
         let gate = self.gate.clone();
-        let job = move || {
-            // The receiver may have been dropped.
-            let _ = sender.send(gate.scope(work));
-        };
-        self.threads.submit(Priority::High, Box::new(job));
-        receiver.await.map_err(|_| self.lost_job())
+        match tasks::submit(&*self.threads, Priority::High, move || gate.scope(work)).await {
+            Some(result) => Ok(result),
+            None => Err(self.lost_job()),
+        }
     }
 
     /// The error for work that was dropped before it finished.

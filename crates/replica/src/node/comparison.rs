@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -34,6 +33,7 @@ use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::{Inner, MAINTENANCE_INTERVAL, Node};
 use crate::raft::config::{Data, Reply};
+use crate::tasks::join_all;
 use crate::transport::{Class, Peer};
 use crate::types::{LogId, NodeId};
 

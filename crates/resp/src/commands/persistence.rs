@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::http::MemberReply;
+use firn_replica::tasks;
 use firn_service::redis::blocking::{replica_wait_args, sync_wait_args};
 
 use crate::commands::CommandResult;
@@ -90,7 +91,7 @@ pub(crate) fn bgsave(s: &mut Session, args: Args<'_>) -> CommandResult {
     let shared = Arc::clone(&s.shared);
     let service = s.service().clone();
     shared.running_saves.fetch_add(1, Ordering::Relaxed);
-    tokio::task::spawn_blocking(move || {
+    tasks::spawn_blocking(move || {
         let flushed = service.flush_now();
         let flushed = flushed.inspect_err(|error| tracing::warn!(%error, "BGSAVE failed"));
         shared.record_save(flushed.is_ok());

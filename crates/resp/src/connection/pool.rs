@@ -2,6 +2,7 @@
 
 use std::io;
 
+use firn_replica::tasks;
 use firn_service::redis::CommandList;
 use firn_service::redis::read_ahead::MAX_COMMANDS;
 use firn_service::redis::reply::{FLUSH_BYTES, ReplyStream};
@@ -97,7 +98,7 @@ pub(super) async fn run(
     if store.parts.exec.is_stepped() {
         return store.pool().run(work).await.map_err(io::Error::other);
     }
-    let mut pool_task = tokio::task::spawn_blocking(work);
+    let mut pool_task = tasks::spawn_blocking(work);
     let (mut connection, next) = loop {
         tokio::select! {
             biased;

@@ -18,6 +18,7 @@ use firn_backup::shipper::{Backlog, Notice, Settings, Shipper, Status as Shipper
 use firn_backup::{Error, Repository, spool, storage, time_index};
 use firn_io::Env;
 use firn_io::exec::{Executor as _, Priority, ThreadPool};
+use firn_replica::tasks;
 use firn_service::Core;
 use firn_service::backoff::Backoff;
 use parking_lot::Mutex;
@@ -295,7 +296,7 @@ impl Backups {
         work: fn(&Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let this = Arc::clone(self);
-        match tokio::task::spawn_blocking(move || work(&this)).await {
+        match tasks::spawn_blocking(move || work(&this)).await {
             Err(error) if error.is_panic() => Err(self.panicked()),
             done => done.unwrap_or(Err(Error::Cancelled)),
         }

@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::tasks;
 use firn_service::Core;
 use firn_service::agreement::NodeSettings;
 use firn_service::error::{Error, Result};
@@ -68,7 +69,7 @@ pub(crate) async fn run(weak: Weak<Cluster>, core: Core, mut logins: LoginFact, 
         *cluster.member_monitor.settings.lock() = own;
         let recorded = logins.update(&cluster, &core).await;
         let (updater, reader) = (Arc::clone(&cluster), core.clone());
-        let updated = tokio::task::spawn_blocking(move || updater.update_predecessors(&reader));
+        let updated = tasks::spawn_blocking(move || updater.update_predecessors(&reader));
         let updated = updated.await.unwrap_or_else(|error| Err(error.to_string()));
         let is_first = core
             .shards()

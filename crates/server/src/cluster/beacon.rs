@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use firn_api::status::MemberState;
 use firn_replica::Replicator;
-use futures_util::future::join_all;
+use firn_replica::tasks::join_all;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use firn_api::http::ClusterReply;
 use firn_replica::message::AddressUpdateResponse;
+use firn_replica::tasks::join_all;
 use firn_replica::transport::Peer;
 use firn_replica::{Member, MemberChange, Replicator, Status};
 use firn_service::backoff::Backoff;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};

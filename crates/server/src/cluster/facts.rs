@@ -2,6 +2,7 @@
 //!
 //! Each key names the cluster, so that a restored or recovered store starts without them.
 
+use firn_replica::tasks;
 use firn_service::Core;
 
 /// The system namespace of the facts.
@@ -17,7 +18,7 @@ pub(super) fn read(core: &Core, key: &str) -> Result<Option<String>, String> {
 /// Begins to write a fact, which may wait long for a quorum. The caller finds out by reading whether it has succeeded.
 pub(super) fn start_write(core: &Core, key: String, text: String) {
     let core = core.clone();
-    tokio::task::spawn_blocking(move || {
+    tasks::spawn_blocking(move || {
         let entry = (key.as_bytes(), text.as_bytes());
         core.store().write_system_entry(FACTS, entry, false)
     });

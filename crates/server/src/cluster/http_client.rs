@@ -11,6 +11,7 @@ use bytes::Bytes;
 use firn_api::http::{ClaimBody, ClaimReply, FORMAT_VERSION_HEADER};
 use firn_peer::Tls;
 use firn_replica::formats;
+use firn_replica::tasks;
 use firn_service::access::secret::Digest;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use http::{HeaderMap, Method, Request, StatusCode};
@@ -53,7 +54,7 @@ async fn exchange(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(std::io::Error::other)?;
-    tokio::spawn(connection);
+    tasks::spawn(connection);
     let reply = sender.send_request(request).await;
     let reply = reply.map_err(|error| {
         if error.is_parse() || error.is_incomplete_message() {

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use firn_api::status::MemberState;
 use firn_replica::Replicator;
+use firn_replica::tasks;
 use firn_service::Core;
 use firn_service::agreement::{ACCESS_CONTROL, LOGIN_SETTINGS, NodeSettings};
 use firn_service::standing::Exclusion;
@@ -73,7 +74,7 @@ impl LoginFact {
     pub(crate) async fn update(&mut self, cluster: &Cluster, core: &Core) -> Result<(), String> {
         let reader = core.clone();
         let key = self.key.clone();
-        let reading = tokio::task::spawn_blocking(move || read_fact(&reader, &key));
+        let reading = tasks::spawn_blocking(move || read_fact(&reader, &key));
         let fact = reading.await.map_err(|error| error.to_string())??;
         let own = core.store().node_settings();
         let members = member_settings(cluster, &own);

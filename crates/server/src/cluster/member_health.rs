@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::status::{ClusterHealth, ClusterState, DiskSpace, MemberHealth, MemberState};
+use firn_replica::tasks::join_all;
 use firn_replica::transport::Peer;
 use firn_replica::{Node, NodeId, Replicator as _, Status};
 use firn_service::agreement::NodeSettings;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

@@ -70,6 +70,7 @@ use firn_io::Env;
 use firn_io::clock::Clock;
 use firn_io::exec::ThreadPool;
 use firn_peer::{Caller, Doorbell, Expiry, ShardHandler, Voting};
+use firn_replica::tasks;
 use firn_replica::transport::{BoxFuture, Transport};
 use firn_replica::{
     Member, MemberChange, Node, NodeEnv, NodeOptions, NodeThread, ReadLevel, Replicator, Role,
@@ -857,7 +858,7 @@ impl Cluster {
         let closed = self.node.shutdown_within(time_limit).await;
         // Dropping the handle joins the node's thread.
         let thread = self.thread.lock().take();
-        let dropped = tokio::task::spawn_blocking(move || drop(thread)).await;
+        let dropped = tasks::spawn_blocking(move || drop(thread)).await;
         closed.and(dropped.map_err(|error| firn_replica::Error::Failed(error.to_string())))
     }
 }

@@ -14,6 +14,7 @@ use firn_peer::{
     ShardHandler, Tls, TlsFiles, Voting,
 };
 use firn_replica::data_dir::DataDir;
+use firn_replica::tasks;
 use firn_replica::transport::{BoxFuture, Transport};
 use firn_replica::{Node, Timing};
 use firn_service::shard::transport::ShardTransport;
@@ -189,7 +190,7 @@ impl Network for TcpNetwork {
     fn attach(&self, node: Node) {
         if let Some(listener) = self.listener.lock().take() {
             let handler = self.peers.gate(Arc::new(node));
-            self.runtimes.sockets_handle.spawn(listener.serve(handler));
+            tasks::spawn_on(&self.runtimes.sockets_handle, listener.serve(handler));
         }
     }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use firn_io::fs::Fs;
 use firn_io::fs::owner::read_prefix;
+use firn_replica::tasks;
 
 /// The most bytes of a note that are read.
 const MAX_BYTES: usize = 64 << 10;
@@ -160,7 +161,7 @@ impl Notes {
     /// Like [`Notes::set`], on the blocking pool.
     pub(crate) async fn save(&self, note: Note, text: Option<String>) -> Result<(), String> {
         let notes = self.clone();
-        let saving = tokio::task::spawn_blocking(move || notes.set(note, text.as_deref()));
+        let saving = tasks::spawn_blocking(move || notes.set(note, text.as_deref()));
         saving.await.map_err(|error| error.to_string())?
     }
 

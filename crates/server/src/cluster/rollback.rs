@@ -19,9 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use firn_peer::Voting;
+use firn_replica::tasks::{self, join_all};
 use firn_replica::transport::Peer;
 use firn_replica::{LogId, Node, NodeId, Replicator};
-use futures_util::future::join_all;
 
 use crate::cluster::Cluster;
 use crate::cluster::member_health::{self, Progress};
@@ -210,7 +210,7 @@ impl RollbackCheck {
         {
             // A node may apply a committed entry before its own copy is durable.
             let node = cluster.node.clone();
-            let synced = tokio::task::spawn_blocking(move || node.sync_log()).await;
+            let synced = tasks::spawn_blocking(move || node.sync_log()).await;
             // A log that cannot be synced stops the node.
             if matches!(synced, Ok(Ok(()))) {
                 self.durable = applied;

@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::sync::Weak;
 use std::time::Duration;
 
+use firn_replica::tasks::{self, join_all};
 use firn_replica::transport::Peer;
 use firn_replica::{Member, NodeId, Replicator};
-use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::evidence::FORMER_SEED;
@@ -25,7 +25,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Calls until the node is closed.
 pub(super) async fn run(weak: Weak<Cluster>, join: &[String], notes: Notes) {
     let reader = notes.clone();
-    let read = tokio::task::spawn_blocking(move || reader.read(Note::Seeds)).await;
+    let read = tasks::spawn_blocking(move || reader.read(Note::Seeds)).await;
     // A note that cannot be read is written again.
     let mut saved = read.ok().and_then(Result::ok).flatten();
     // The peer address that belongs to each address in `join`.

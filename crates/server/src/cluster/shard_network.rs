@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_peer::{Peers, ShardHandler};
 use firn_replica::shard::types::Identity;
+use firn_replica::tasks;
 use firn_replica::transport::{BoxFuture, Peer, TransportError};
 use firn_service::shard::transport::{ShardPeer, ShardTransport};
 use firn_service::{Core, INLINE_WRITE_BYTES};
@@ -55,7 +56,7 @@ impl ShardHandler for IncomingCalls {
         let core = self.core.clone();
         // A task of its own, so that a lost connection does not cancel the call between two of its steps.
         let call = async move { core.shards().rpc.handle_shard_call(request).await };
-        let call = runtime.spawn(call);
+        let call = tasks::spawn_on(&runtime, call);
         Box::pin(async move { call.await.ok().flatten() })
     }
 }

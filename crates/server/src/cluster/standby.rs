@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use firn_replica::tasks;
 use firn_replica::{NodeId, Replicator, Role};
 use firn_service::Core;
 use tokio::time::{Instant, sleep, timeout};
@@ -134,7 +135,7 @@ pub(crate) async fn run(weak: Weak<Cluster>, core: Core, task: Task) {
         if Instant::now() >= next_save {
             next_save = Instant::now() + SAVE_INTERVAL;
             let (updater, core) = (Arc::clone(&cluster), core.clone());
-            let updated = tokio::task::spawn_blocking(move || updater.update_standbys(&core));
+            let updated = tasks::spawn_blocking(move || updater.update_standbys(&core));
             let updated = updated.await;
             task.record(&updated.unwrap_or_else(|error| Err(error.to_string())));
         }

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_replica::tasks;
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::codegen::Service as _;
@@ -92,7 +93,7 @@ impl Health for Probe {
         let (sender, changes) = mpsc::channel(1);
         let frontend = Arc::clone(&self.0);
         let known = is_known(&call.get_ref().service);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let mut last_sent = None;
             loop {
                 let draining = frontend.core.is_leaving();

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_engine::Change;
+use firn_replica::tasks;
 use firn_service::error::{Error, Result};
 use firn_service::request::watch::{
     ChangeRef, Heartbeat, Progress, Reservation, Reservations, Sink, StreamEncoder, WatchClient,
@@ -101,7 +102,7 @@ async fn open(
     }
     let feed = frontend.service.open_watch(query, token, renderer).await?;
     let (chunks, received) = mpsc::channel(1);
-    tokio::spawn(stream_watch(frontend.core.clone(), feed, heartbeat, chunks));
+    tasks::spawn(stream_watch(frontend.core.clone(), feed, heartbeat, chunks));
     Ok(received)
 }
 

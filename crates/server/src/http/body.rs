@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use firn_api::code::Code;
 use firn_api::text::{self, Enc};
+use firn_replica::tasks;
 use firn_service::error::{Error, Result};
 use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeScan, Sink};
@@ -474,13 +475,13 @@ pub(crate) fn spawn_fill<S: Sink>(
     request: Option<&Arc<Request>>,
 ) -> JoinHandle<RenderedChunk<S>> {
     if scan.must_wait() {
-        return tokio::spawn(scan.fill_async(chunk_bytes));
+        return tasks::spawn(scan.fill_async(chunk_bytes));
     }
     let filling = spawn_counted(request, move || {
         let outcome = scan.fill(chunk_bytes);
         (scan, outcome)
     });
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         match filling.await.map_err(|_| Error::shutting_down())? {
             // The chunk may still be empty.
             (scan, Ok(())) if scan.must_wait() => scan.fill_async(chunk_bytes).await,
@@ -495,7 +496,7 @@ pub(crate) fn spawn_counted<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
     let request = request.cloned();
-    tokio::task::spawn_blocking(move || match request {
+    tasks::spawn_blocking(move || match request {
         Some(request) => request.time_processing(work),
         None => work(),
     })

@@ -40,6 +40,7 @@ use firn_api::code::Code;
 use firn_api::http::{KV_DURABILITY, KV_VERSION, Object, StatsReply};
 use firn_api::text;
 use firn_engine::Durability;
+use firn_replica::tasks;
 use firn_service::error::{Error, Result};
 use firn_service::{Caller, Core, Service, durability_name};
 use http::header::{CONTENT_TYPE, EXPECT};
@@ -226,7 +227,7 @@ impl RequestHandler {
 pub(crate) async fn discard_body(parts: &Parts, mut body: Upload, code: &str) -> bool {
     if parts.version == Version::HTTP_2 {
         if !body.is_end() {
-            tokio::spawn(async move { drain(&mut body).await });
+            tasks::spawn(async move { drain(&mut body).await });
         }
         return true;
     }

@@ -21,6 +21,7 @@ use firn_api::code::Code;
 use firn_api::http::{NDJSON, SSE};
 use firn_api::text::{self, Enc};
 use firn_engine::Change;
+use firn_replica::tasks;
 use firn_service::DEFAULT_NAMESPACE;
 use firn_service::error::{Error, Result};
 use firn_service::request::watch::{
@@ -100,7 +101,7 @@ pub(crate) async fn get(
     };
     let feed = frontend.service.open_watch(query, token, renderer).await?;
     let (chunks, received) = mpsc::channel(1);
-    tokio::spawn(stream_watch(frontend.core.clone(), feed, heartbeat, chunks));
+    tasks::spawn(stream_watch(frontend.core.clone(), feed, heartbeat, chunks));
     let mut reply = Reply::new(ReplyBody::task(received));
     reply.extensions_mut().insert(client);
     let kind = HeaderValue::from_static(if sse { SSE } else { NDJSON });

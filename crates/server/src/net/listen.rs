@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_peer::AcceptBackoff;
+use firn_replica::tasks;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -119,7 +120,7 @@ impl ConnectionLimiter {
             if let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() {
                 let handshake = Arc::clone(handshake);
                 let refusal = Arc::clone(&self.refusal);
-                tokio::spawn(async move {
+                tasks::spawn(async move {
                     handshake.refuse(stream, &refusal).await;
                     drop(permit);
                 });

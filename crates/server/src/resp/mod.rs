@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use firn_io::rng::Entropy;
 use firn_peer::Tls;
+use firn_replica::tasks;
 use firn_resp::Frontend;
 use firn_resp::connection::Accepted;
 use firn_resp::stats::ThreadCounters;
@@ -229,7 +230,7 @@ fn start_worker(
     let phase = phase.clone();
     let counters = frontend.add_thread();
     let serve = async move {
-        tokio::spawn(heartbeat.beat());
+        tasks::spawn(heartbeat.beat());
         let mut connections = tokio::task::JoinSet::new();
         loop {
             tokio::select! {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use firn_io::fs::Fs;
 use firn_io::fs::guard::GuardedFs;
+use firn_replica::tasks;
 
 /// Interval between checks of an idle server.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,7 +48,7 @@ impl DirGuard {
             tokio::time::sleep(CHECK_INTERVAL).await;
             // The check may block on a network file system.
             let this = Arc::clone(&self);
-            if let Ok(Some(reason)) = tokio::task::spawn_blocking(move || this.failure()).await {
+            if let Ok(Some(reason)) = tasks::spawn_blocking(move || this.failure()).await {
                 return reason;
             }
         }

@@ -13,6 +13,7 @@ use std::{fmt, io};
 
 use firn_api::code::Code;
 use firn_peer::{PendingConnections, Tls};
+use firn_replica::tasks;
 use firn_service::error::{Error, Result};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
@@ -113,7 +114,7 @@ impl EarlyHttp {
     ) -> io::Result<(T, Socket)> {
         let (stop, stopped) = oneshot::channel::<()>();
         // In its own task, because `work` blocks at times.
-        let mut serving = tokio::spawn(Arc::clone(self).serve_until(socket, stopped));
+        let mut serving = tasks::spawn(Arc::clone(self).serve_until(socket, stopped));
         tokio::pin!(work);
         let done = tokio::select! {
             done = &mut work => done,
@@ -159,7 +160,7 @@ impl EarlyHttp {
             };
             let this = Arc::clone(self);
             let handshake = Arc::clone(&self.handshake);
-            tokio::spawn(connections.admit(async move {
+            tasks::spawn(connections.admit(async move {
                 let answer = move |request| {
                     let this = Arc::clone(&this);
                     async move { Ok::<_, Infallible>(this.reply(request).await) }

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::http::{ClaimBody, ClaimReply, JoinBody, JoinReply, NodeBody, Problem};
+use firn_replica::tasks::join_all;
 use firn_replica::{Member, Replicator};
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::net::{ToSocketAddrs, lookup_host};
 use tokio::time::{Instant, sleep, timeout};

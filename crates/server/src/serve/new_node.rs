@@ -22,6 +22,7 @@ use firn_io::fs::scratch::ScratchDir;
 use firn_peer::Doorbell;
 use firn_replica::Member;
 use firn_replica::data_dir::DataDir;
+use firn_replica::tasks;
 use tokio::time::sleep;
 
 use crate::backup::new_cluster::NewCluster;
@@ -140,7 +141,7 @@ pub(super) async fn found_cluster(
     let cluster_id = config.cluster_id;
     let member = member.clone();
     let found = move || cluster::bootstrap(&env, &dir, cluster_id, &member, &engine);
-    Ok(tokio::task::spawn_blocking(found)
+    Ok(tasks::spawn_blocking(found)
         .await
         .map_err(io::Error::other)??)
 }
@@ -178,7 +179,7 @@ async fn consult_backups(
         started_ms,
         stopped: Arc::clone(&stopped.0),
     };
-    let prepared = tokio::task::spawn_blocking(move || new_cluster.prepare()).await;
+    let prepared = tasks::spawn_blocking(move || new_cluster.prepare()).await;
     prepared
         .map_err(io::Error::other)?
         .map_err(ServeError::Config)

@@ -11,6 +11,7 @@ use firn_io::exec::ThreadPool;
 use firn_peer::{Tls, Voting};
 use firn_replica::log_store::LogStoreOptions;
 use firn_replica::shard::ShardState;
+use firn_replica::tasks;
 use firn_replica::{Member, NodeOptions};
 use firn_service::agreement::NodeSettings;
 
@@ -286,7 +287,7 @@ pub(super) async fn start_node(
 async fn finish_erasing(env: &Env, config: &Config) -> Result<(), ServeError> {
     let env = env.clone();
     let dir = config.data_dir.clone();
-    let erasing = tokio::task::spawn_blocking(move || rejoin::finish_erasing(&env, &dir));
+    let erasing = tasks::spawn_blocking(move || rejoin::finish_erasing(&env, &dir));
     let erased = erasing.await.map_err(io::Error::other)?;
     erased.map_err(|detail| misconfigured("data_dir", detail))
 }
@@ -353,7 +354,7 @@ async fn identify_and_start(
     let fs = Arc::clone(&env.fs);
     let env = env.clone();
     let node_identity = (identity, own_addresses, bootstrap.client().clone());
-    let starting = tokio::task::spawn_blocking(move || {
+    let starting = tasks::spawn_blocking(move || {
         cluster::start(env, log_env, options, node_identity, network)
     });
     let cluster = starting.await.map_err(io::Error::other)??;
@@ -410,7 +411,7 @@ pub(super) async fn prepare_rejoin(config: &mut Config) -> Result<Membership, Se
             node = identity.node,
             "this node was removed from the cluster: deleting its data, to join as a new node"
         );
-        let erasing = tokio::task::spawn_blocking(move || rejoin::erase(&env, &dir, identity));
+        let erasing = tasks::spawn_blocking(move || rejoin::erase(&env, &dir, identity));
         erasing.await.map_err(io::Error::other)?.map_err(refuse)?;
         config.cluster_id = Some(identity.cluster);
     }

@@ -20,6 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use firn_peer::Tls;
+use firn_replica::tasks;
 use firn_service::Core;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
@@ -191,7 +192,7 @@ impl Reloader {
             task.start();
             let mut groups = std::mem::take(&mut self.groups);
             let targets = Arc::clone(&targets);
-            let polling = tokio::task::spawn_blocking(move || {
+            let polling = tasks::spawn_blocking(move || {
                 for group in &mut groups {
                     group.poll(is_requested, |subject| {
                         targets.reload(subject, is_requested)

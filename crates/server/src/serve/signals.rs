@@ -1,5 +1,6 @@
 //! SIGTERM and SIGINT request a shutdown.
 
+use firn_replica::tasks;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::telemetry::logging;
@@ -24,7 +25,7 @@ pub async fn termination() {
         signal = first,
         "shutting down; send the signal again to exit immediately"
     );
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let second = next().await;
         tracing::warn!("exiting immediately");
         logging::flush();

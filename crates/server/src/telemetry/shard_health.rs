@@ -5,8 +5,8 @@
 
 use firn_api::shards::{ShardHealth, ShardSummary};
 use firn_api::status::{ClusterHealth, ClusterState, DiskSpace};
+use firn_replica::tasks::join_all;
 use firn_service::Core;
-use futures_util::future::join_all;
 
 use crate::backup::Backups;
 

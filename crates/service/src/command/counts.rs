@@ -14,6 +14,7 @@ use firn_redis::state::key_counts::summary::KeySummary;
 use firn_redis::table::COMMANDS;
 use firn_redis::{Context, Redis, database_name};
 use firn_replica::shard::{Blocker, ShardView, Span};
+use firn_replica::tasks::join_all;
 use firn_replica::wire_struct;
 use firn_shard::Shards;
 use firn_shard::commit::Committer;
@@ -27,7 +28,6 @@ use firn_store::access::{Caller, Right};
 use firn_store::backend::{ScopedNamespace, read_error};
 use firn_store::error::{Error, Result};
 use firn_store::store::overdue::FirstDeadline;
-use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 

@@ -9,6 +9,7 @@ use firn_redis::pubsub::message::Message;
 use firn_redis::wire::{
     decode_published, encode_published, {self},
 };
+use firn_replica::tasks::join_all;
 use firn_shard::Shards;
 use firn_shard::members::Members;
 use firn_shard::members::list::serving;
@@ -17,7 +18,6 @@ use firn_shard::rpc::message::{Serve, call, kind};
 use firn_shard::rpc::transport::ShardPeer;
 use firn_store::Store;
 use firn_store::error::Result;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 call! {

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_replica::tasks;
 use firn_store::access::credential::Credential;
 use firn_store::access::queues::QueuePermit;
 use firn_store::access::rate_limit::Client;
@@ -184,7 +185,7 @@ impl Core {
         // A separate task holds the permits and counts the failure, even if the client cancels its request.
         let core = self.clone();
         let attempt = attempt.clone();
-        let check = tokio::spawn(async move {
+        let check = tasks::spawn(async move {
             let _permit = permit;
             core.check_password(&attempt).await
         });

@@ -20,6 +20,7 @@ use firn_api::code::Code;
 use firn_engine::Durability;
 use firn_redis::pubsub::event::{Event, notify};
 use firn_redis::syntax::databases::{database_among, database_name};
+use firn_replica::tasks;
 use firn_store::access::Right;
 use firn_store::error::{Error, Result};
 use firn_store::limits;
@@ -191,7 +192,7 @@ impl Service {
             database_count: self.redis().database_count(),
         };
         let service = self.clone();
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             let (written, read) = service.apply_observed(&batch, durability).await?;
             let events = batch.events(read);
             service.inner.publisher.publish_events(&events).await;

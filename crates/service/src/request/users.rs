@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 
 use firn_api::code::Code;
 use firn_engine::Condition;
+use firn_replica::tasks;
 use firn_store::access::DEFAULT_USER;
 use firn_store::access::credential::{self};
 use firn_store::access::user::{check_name, decode, encode};
@@ -222,7 +223,7 @@ impl Service {
         // A separate task audits and applies the change, even if the client cancels its request.
         let service = self.clone();
         let key = key.to_owned();
-        let apply = tokio::spawn(async move {
+        let apply = tasks::spawn(async move {
             let existed = if service.store().is_sharded() {
                 service
                     .shards()

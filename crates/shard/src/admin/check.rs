@@ -11,9 +11,9 @@ use std::time::Duration;
 use firn_api::shards::ShardCheck;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, Span, SpanMap};
+use firn_replica::tasks::join_all;
 use firn_store::access::Caller;
 use firn_store::error::Result;
-use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::admin::Admin;

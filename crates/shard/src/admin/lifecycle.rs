@@ -14,13 +14,13 @@ use firn_redis::pubsub::message::UPGRADE_FOR_SHARDS;
 use firn_replica::shard::rows::CATALOG_NAMESPACE;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{Causes, Identity, NamespaceKind, ShardId, Step};
+use firn_replica::tasks::join_all;
 use firn_replica::wire::Wire;
 use firn_replica::{Error as ReplicaError, Outcome};
 use firn_store::access::{Caller, Right, USERS};
 use firn_store::backend::read_error;
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use firn_store::store::users::CHANGED;
-use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use crate::admin::Admin;

@@ -9,12 +9,12 @@ use firn_api::shards::{ShardNode, ShardRange, ShardStatus, ShardSummary};
 use firn_api::text::percent_encode;
 use firn_redis::state::keyspace::MAX_WAIT;
 use firn_replica::shard::ShardId;
+use firn_replica::tasks::join_all;
 use firn_replica::{NodeId, wire_struct};
 use firn_store::access::Caller;
 use firn_store::backend::{find_namespace, is_system};
 use firn_store::error::{Error, Result};
 use firn_store::limits;
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::admin::Admin;

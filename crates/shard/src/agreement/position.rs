@@ -23,10 +23,10 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::SeqNo;
 use firn_replica::shard::ShardId;
+use firn_replica::tasks::join_all;
 use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
 use firn_store::standing::Exclusion;
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::agreement::Agreement;

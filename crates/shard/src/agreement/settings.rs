@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_replica::shard::ShardId;
+use firn_replica::tasks::join_all;
 use firn_store::agreement::{BACKUP_TO, NodeSettings};
 use firn_store::error::Result;
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::agreement::Agreement;

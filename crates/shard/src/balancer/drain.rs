@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_replica::shard::ShardId;
+use firn_replica::tasks::join_all;
 use firn_store::error::Result;
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::balancer::Balancer;

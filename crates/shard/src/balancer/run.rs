@@ -6,9 +6,9 @@ use std::time::Duration;
 use firn_api::shards::{Balancer as BalancerBody, MoveJob};
 use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::tasks::join_all;
 use firn_store::access::Caller;
 use firn_store::error::{Error, Result};
-use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use crate::balancer::Balancer;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::tasks::join_all;
 use firn_store::error::{Error, Result};
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::catalog::Catalog;

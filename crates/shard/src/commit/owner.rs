@@ -8,6 +8,7 @@ use firn_engine::{Change, Namespace, ReadSet, ScanOptions, SeqNo};
 use firn_redis::storage::unfinished::Registration;
 use firn_redis::wire::chunk::{Chunk, Demand};
 use firn_replica::shard::{Blocker, ShardView, Span};
+use firn_replica::tasks;
 use firn_replica::wire_struct;
 use firn_store::backend::cold::{Depth, read_overlapped};
 use firn_store::backend::history::has_change;
@@ -348,7 +349,7 @@ impl Serve for ChunkCall {
     async fn serve(self, committer: &Arc<Committer>) -> Result<Self::Reply> {
         let Self { id, part } = self;
         let registration = Registration::new(id);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             sleep(CHUNK_LEASE).await;
             drop(registration);
         });
@@ -403,7 +404,7 @@ impl Committer {
             wanted.clone(),
             self.store.clock().monotonic() + lease,
         ) {
-            tokio::spawn(Arc::clone(self).remove_at_end_of_lease(ticket));
+            tasks::spawn(Arc::clone(self).remove_at_end_of_lease(ticket));
         }
         if !tickets.is_first(ticket) {
             let turn = timeout(QUEUE_WAIT, async {

@@ -25,11 +25,11 @@ use firn_replica::planted::{
 };
 use firn_replica::shard::operations::deleted_span;
 use firn_replica::shard::{Blocker, Intent, ShardId, Span, SpanMap, TxnId};
+use firn_replica::tasks::try_join_all;
 use firn_replica::wire_struct;
 use firn_store::backend::read_error;
 use firn_store::error::{Error, Result};
 use firn_store::txn::scans::Examined;
-use futures_util::future::try_join_all;
 
 use crate::commit::Committer;
 use crate::routing::owners::namespace_in;

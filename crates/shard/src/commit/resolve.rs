@@ -13,8 +13,8 @@ use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::{Blocker, Intent, Record, ShardId, Step, TxnId};
+use firn_replica::tasks::{self, join_all};
 use firn_store::error::{Error, Result};
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::commit::Committer;
@@ -75,7 +75,7 @@ impl Committer {
         if self.store.time_ms() >= due_ms && self.resolving.lock().insert(intent.txn.id) {
             let committer = Arc::clone(self);
             let intent = Arc::clone(intent);
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 if let Err(error) = committer.resolve(&intent).await {
                     tracing::debug!(%error, txn = %intent.txn.id, "an intent stays unresolved");
                     tokio::time::sleep(POLL_INTERVAL).await;

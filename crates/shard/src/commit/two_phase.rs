@@ -31,9 +31,9 @@ use firn_replica::planted::{
 };
 use firn_replica::shard::intent::TxnInfo;
 use firn_replica::shard::{ShardId, Step, TxnId};
+use firn_replica::tasks::{self, join_all};
 use firn_store::backend::commit_of;
 use firn_store::error::{Error, Result};
-use futures_util::future::join_all;
 
 use crate::commit::Committer;
 use crate::commit::ranges::ScannedRanges;
@@ -217,7 +217,7 @@ impl Committer {
             let committer = Arc::clone(self);
             let call = call.clone();
             let delay = std::time::Duration::from_millis(20 + self.store.random() % 100);
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 tokio::time::sleep(delay).await;
                 committer.rpc.call_shard(shard, &call).await
             });
@@ -227,7 +227,7 @@ impl Committer {
             Err(error) if error.code == Code::OutcomeUnknown => {
                 // Do not wait for a shard that has just failed. If its intent outlives this, a resolver aborts it.
                 let committer = Arc::clone(self);
-                tokio::spawn(
+                tasks::spawn(
                     async move { committer.finish_all(txn.id, ticket, &[shard], false).await },
                 );
                 Err(aborted(&error.detail))

@@ -13,6 +13,7 @@ use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::{Blocker, ShardId};
+use firn_replica::tasks;
 use firn_store::backend::batch::Batch;
 use firn_store::backend::commit_of;
 use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
@@ -124,7 +125,7 @@ impl Committer {
     /// Only a planted bug does this.
     fn write_later(self: &Arc<Self>, batch: Batch) {
         let committer = Arc::clone(self);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             sleep(Duration::from_millis(30)).await;
             committer.write_to_shards(batch).await
         });
@@ -168,7 +169,7 @@ impl Committer {
             ranges: ScannedRanges::new(),
             clients: vec![Arc::downgrade(&client)],
         };
-        let committed = tokio::spawn(async move {
+        let committed = tasks::spawn(async move {
             let commits = committer.commit_shares(&shares, this_try).await?;
             Ok(versions_of(operations, &shares, &commits))
         });

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_replica::shard::ShardId;
+use firn_replica::tasks;
 use firn_store::error::Result;
 use tokio::time::{sleep, timeout};
 
@@ -127,7 +128,7 @@ impl Mover {
                 order,
                 source,
             };
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 if let Err(error) = turn.run().await {
                     tracing::debug!(job = id, %error, "a move job waits for the catalog shard");
                     sleep(POLL_INTERVAL).await;

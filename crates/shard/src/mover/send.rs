@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_replica::shard::{Piece, Span, SpanMap, Step};
+use firn_replica::tasks;
 use firn_store::error::{Error, Result};
 use tokio::time::{sleep, timeout};
 
@@ -145,7 +146,7 @@ impl Mover {
             large,
             result: None,
         };
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let status = sender.run().await.unwrap_or_else(status_of);
             sender.result = Some(status);
             drop(sender);

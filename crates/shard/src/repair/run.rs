@@ -9,9 +9,9 @@ use firn_engine::SeqNo;
 use firn_replica::Outcome;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, Step};
+use firn_replica::tasks::join_all;
 use firn_store::access::Caller;
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
-use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::admin::inventory::{CheckCall, IntentNote, Inventory, Round, keys_of};

@@ -10,6 +10,7 @@ use firn_api::code::Code;
 use firn_engine::Namespace;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{NamespaceKind, ShardId, ShardState, ShardView, Span, SpanMap};
+use firn_replica::tasks;
 use firn_replica::{NodeId, wire_struct};
 use firn_store::backend::find_namespace;
 use firn_store::backoff::Backoff;
@@ -224,7 +225,7 @@ impl Router {
                 std::mem::replace(&mut link.is_refreshing, true)
             }) {
                 let router = Arc::clone(self);
-                tokio::spawn(async move { router.refresh_route(shard).await });
+                tasks::spawn(async move { router.refresh_route(shard).await });
             }
         }
     }

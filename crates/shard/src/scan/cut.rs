@@ -12,9 +12,9 @@ use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::{ShardId, Span, SpanMap, TxnId};
+use firn_replica::tasks::{self, join_all, try_join_all};
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
-use futures_util::future::{join_all, try_join_all};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -208,7 +208,7 @@ impl Scanner {
         let (answer, answered) = oneshot::channel();
         let mut waiting = self.pins.waiting.lock();
         let waiters = waiting.entry(shards.clone()).or_insert_with(|| {
-            tokio::spawn(Arc::clone(self).run_rounds(shards.clone()));
+            tasks::spawn(Arc::clone(self).run_rounds(shards.clone()));
             Vec::new()
         });
         waiters.push(Waiter { namespace, answer });
@@ -301,7 +301,7 @@ impl Scanner {
         shard: ShardId,
         call: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T, RoundFailure> {
-        let result = match timeout(self.members.request_timeout() / 2, tokio::spawn(call)).await {
+        let result = match timeout(self.members.request_timeout() / 2, tasks::spawn(call)).await {
             Ok(result) => result.unwrap_or_else(|_| Err(Error::shutting_down())),
             Err(_) => Err(Error::new(Code::NoLeader, "its leader does not answer")),
         };
@@ -313,7 +313,7 @@ impl Scanner {
         let (_keeps_alive, mut dropped) = oneshot::channel();
         let scanner = Arc::clone(self);
         let owner = peer.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             loop {
                 let is_needed = timeout(PIN_LIFETIME / 4, &mut dropped).await.is_err();
                 // After a failure the pin expires, and the next read of it says so.

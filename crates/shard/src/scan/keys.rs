@@ -16,12 +16,12 @@ use firn_redis::kv_view::content::{Content, get_content, has_content};
 use firn_redis::storage::type_name;
 use firn_redis::wire::chunk::KeyValue;
 use firn_replica::shard::{Blocker, ShardId, Span, TxnId};
+use firn_replica::tasks::try_join_all;
 use firn_replica::{wire_enum, wire_struct};
 use firn_store::backend::Consistency;
 use firn_store::backend::cold::{Depth, read_overlapped};
 use firn_store::error::{Error, Result};
 use firn_store::limits::check_reply_bytes;
-use futures_util::future::try_join_all;
 
 use crate::routing::owners::Retry;
 use crate::rpc::message::{Serve, call, kind};

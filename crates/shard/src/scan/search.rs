@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use firn_redis::search::{Outcome, Source, Task, Unfinished};
 use firn_replica::shard::{Span, SpanMap, TxnId};
+use firn_replica::tasks::try_join_all;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
-use futures_util::future::try_join_all;
 
 use crate::routing::owners::Retry;
 use crate::rpc::message::{Serve, call, kind};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::task_report::TaskEvent;
+use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
 use firn_store::error::Result;
 use tokio::time::{sleep, timeout};
@@ -116,7 +117,7 @@ impl Shards {
         self.rpc.transport.get_or_init(|| transport);
         for task in TASKS {
             let shards = Arc::clone(self);
-            tokio::spawn(self.store.tasks().supervise(task.name, async move {
+            tasks::spawn(self.store.tasks().supervise(task.name, async move {
                 tokio::select! {
                     biased;
                     () = shards.store.draining() => {}

@@ -16,6 +16,7 @@ use firn_api::code::Code;
 use firn_engine::Change;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, Span};
+use firn_replica::tasks;
 use firn_store::error::{Error, Result};
 use firn_store::permit::Permit;
 use firn_store::watch::client::WatchClient;
@@ -422,7 +423,7 @@ impl<S: Sink> ShardFeed<S> {
                 let filter = self.filter.clone();
                 let from = Some(stream.fetched);
                 let call = (ChangesCall { filter, from, mode }, self.sink.due_ms());
-                Fetch(tokio::spawn(async move {
+                Fetch(tasks::spawn(async move {
                     if let Some(change) = huge_change {
                         watcher.store.watch_memory.sent(&change).await;
                     }

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, rows};
+use firn_replica::tasks::try_join_all;
 use firn_replica::wire_struct;
 use firn_store::error::{Error, RETRY_SOON_MS, Result};
-use futures_util::future::try_join_all;
 
 use crate::members::list::{Phase, ShardInfo, serving};
 use crate::rpc::message::{Serve, call, kind};

@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use firn_engine::Commit;
+use firn_replica::tasks;
 use tokio::sync::oneshot;
 
 use crate::error::{Result, unacknowledged};
@@ -30,7 +31,7 @@ impl Ticket {
     /// Runs a write to the cluster in a task of its own, which ends if the ticket is dropped.
     pub fn spawn(write: impl Future<Output = Result<WriteOutcome>> + Send + 'static) -> Self {
         let (mut sender, receiver) = oneshot::channel();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let outcome = tokio::select! {
                 biased;
                 outcome = write => outcome,

@@ -417,7 +417,7 @@ impl Store {
         T: Send + 'static,
         F: FnOnce() -> Result<T> + Send + 'static,
     {
-        self.pool.run(work).await?
+        self.pool.run_boxed(Box::new(work)).await?
     }
 
     /// Runs infallible `work` on the blocking pool. Returns `None` if it panicked or the server is shutting down.
@@ -426,7 +426,7 @@ impl Store {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        self.pool.run(work).await.ok()
+        self.pool.run_boxed(Box::new(work)).await.ok()
     }
 
     /// Runs `work` inline if it handles at most [`INLINE_WRITE_BYTES`], and on the blocking pool otherwise.

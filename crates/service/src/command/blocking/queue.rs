@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_replica::shard::{ShardId, Span};
+use firn_replica::tasks;
 use firn_shard::watch::changes::{ChangesCall, Event, Filter, Mode};
 use firn_store::backoff::Backoff;
 use firn_store::range::successor;
@@ -243,7 +244,7 @@ impl Waiters {
             let waiters = Arc::clone(self);
             let key = key.clone();
             let own = Arc::clone(&woken);
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 tokio::select! {
                     biased;
                     () = waiters.store.draining() => {}
@@ -261,7 +262,7 @@ impl Waiters {
             // The call goes on while writers wake the queue, so that the owner is left with no abandoned ones.
             let waiters = Arc::clone(self);
             let name = key.clone();
-            let mut call = tokio::spawn(async move { waiters.await_change(&name, cursor).await });
+            let mut call = tasks::spawn(async move { waiters.await_change(&name, cursor).await });
             let answer = loop {
                 tokio::select! {
                     biased;

@@ -15,6 +15,7 @@ use firn_redis::kv_view::collections::Detail;
 use firn_redis::storage::read_prefix;
 use firn_redis::wire::chunk::{Chunk, Demand};
 use firn_replica::shard::{ShardId, Span};
+use firn_replica::tasks::{self, try_join_all};
 use firn_shard::commit::owner::{ChunkCall, EntriesCall, LeaveCall, first_entries};
 use firn_shard::commit::ranges::{BeginScanCall, ScanLog};
 use firn_shard::rpc::link::ClockReading;
@@ -26,7 +27,6 @@ use firn_store::error::{Error, Result};
 use firn_store::range::RangeIter;
 use firn_store::store::system::subkey_namespace_name;
 use firn_store::txn::scans::Examined;
-use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -76,7 +76,7 @@ impl Drop for PriorityTicket {
         for shard in std::mem::take(self.shards.get_mut()) {
             let coordinator = self.coordinator.clone();
             let ticket = self.number;
-            runtime.spawn(async move {
+            tasks::spawn_on(&runtime, async move {
                 coordinator
                     .rpc
                     .try_shard(shard, &LeaveCall { ticket })

@@ -19,6 +19,7 @@ use std::sync::{Arc, Weak};
 use firn_redis::context::wait::Unblock;
 use firn_redis::execute::detached::Coordinated;
 use firn_redis::{CommandRequest, CommandResponse, database_name};
+use firn_replica::tasks;
 use firn_store::access::Caller;
 use firn_store::error::unacknowledged;
 use tokio::runtime::Handle;
@@ -59,7 +60,7 @@ impl Drop for Turn {
         if next.len() > 1
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(turn.run_group(next));
+            tasks::spawn_on(&runtime, turn.run_group(next));
             return;
         }
         let mut turn: Option<Box<dyn Send>> = Some(Box::new(turn));

@@ -16,6 +16,7 @@ use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::{NamespaceKind, ShardId};
+use firn_replica::tasks::{self, try_join_all};
 use firn_shard::commit::owner::{QUEUE_WAIT, ValidateCall};
 use firn_shard::commit::ranges::ScannedRanges;
 use firn_shard::commit::two_phase::CommitTry;
@@ -24,7 +25,7 @@ use firn_shard::routing::part::reader;
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result, unacknowledged};
 use firn_store::txn::executor::is_caused_by_content;
-use futures_util::future::{OptionFuture, try_join, try_join_all};
+use futures_util::future::{OptionFuture, try_join};
 use tokio::time::sleep;
 
 use crate::command::coordinator::Coordinator;
@@ -365,7 +366,7 @@ impl Coordinator {
             ranges,
             clients: [&group.clients[..], &[Arc::downgrade(&client)]].concat(),
         };
-        let committed = tokio::spawn(async move {
+        let committed = tasks::spawn(async move {
             let _keeps_reservations = ticket;
             coordinator.committer.commit_shares(&shares, commit).await
         });

@@ -14,10 +14,10 @@ use firn_redis::state::script_registry::{Kind, ScriptId};
 use firn_redis::syntax::args::{ArgBuffer, Args};
 use firn_redis::table::COMMANDS;
 use firn_redis::{CommandList, CommandRequest, CommandResponse, DataCommand, Form};
+use firn_replica::tasks::join_all;
 use firn_replica::wire_enum;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::error::{Error, Result};
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::command::router::CommandRouter;

@@ -16,6 +16,7 @@ use firn_replica::Write;
 use firn_replica::planted::{
     Bug, {self},
 };
+use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
 use firn_store::access::Caller;
 use firn_store::dedup::RequestId;
@@ -99,7 +100,10 @@ impl Core {
             Header::Other => {}
         }
         let core = self.clone();
-        let task = runtime.spawn(async move { core.answer(&message, &unblock).await });
+        let task = tasks::spawn_on(
+            &runtime,
+            async move { core.answer(&message, &unblock).await },
+        );
         let wait = waiting.map(|id| RemoteWait {
             core: self,
             id,

@@ -11,6 +11,7 @@ use firn_redis::request::CommandRequest;
 use firn_redis::request::multi::CommandList;
 use firn_redis::syntax::args::ArgBuffer;
 use firn_redis::table::COMMANDS;
+use firn_replica::tasks;
 use firn_store::error::{Error, Result};
 
 use crate::service::Service;
@@ -129,7 +130,7 @@ impl Service {
         request.notify_flags = notify_flags;
         // A separate task publishes the notifications, even if the client cancels its request.
         let service = self.clone();
-        let task = tokio::spawn(async move { service.replies_to(request).await });
+        let task = tasks::spawn(async move { service.replies_to(request).await });
         task.await.map_err(|_| self.store().pool().lost_job())?
     }
 

@@ -21,6 +21,7 @@ use firn_engine::watch::{Step, WatchPosition};
 use firn_engine::{Change, SeqNo, Watch, WatchBatch, WatchEvent};
 use firn_replica::shard::{Piece, Span, rows};
 use firn_replica::task_report::TaskEvent;
+use firn_replica::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -276,7 +277,7 @@ impl Index {
             index: Arc::downgrade(&index),
             watch,
         };
-        runtime.spawn(dispatcher.run(pool.clone(), dropped));
+        tasks::spawn_on(&runtime, dispatcher.run(pool.clone(), dropped));
         index
     }
 }
