@@ -58,7 +58,7 @@ use openraft::{Raft, ServerState};
 use openraft_rt::{Instant as _, WatchReceiver};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -293,37 +293,41 @@ enum Leader {
 impl Node {
     /// Bootstraps a cluster in which all `members` are voters. Call this once, on one member, while all of them are
     /// empty. The membership is durable on return.
-    pub async fn initialize(&self, members: BTreeMap<NodeId, Member>) -> Result<()> {
-        let inner = Arc::clone(&self.inner);
-        self.on_runtime(async move {
-            let result = inner.raft.initialize(members).await;
-            result.map_err(|error| match error {
-                RaftError::APIError(InitializeError::NotAllowed(_)) => {
-                    Error::InvalidArgument("the node already belongs to a cluster".into())
-                }
-                RaftError::APIError(InitializeError::NotInMembers(_)) => {
-                    Error::InvalidArgument("the node is not among the members".into())
-                }
-                RaftError::APIError(InitializeError::InvalidMembership(error)) => {
-                    Error::InvalidArgument(error.to_string())
-                }
-                RaftError::Fatal(error) => Error::Failed(error.to_string()),
-            })?;
-            // openraft may return before the membership entry is synced.
-            let synced = inner.run_blocking(|inner| Ok(inner.log.sync()?));
-            synced.await
+    pub fn initialize(&self, members: BTreeMap<NodeId, Member>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let inner = Arc::clone(&self.inner);
+            self.on_runtime(async move {
+                let result = inner.raft.initialize(members).await;
+                result.map_err(|error| match error {
+                    RaftError::APIError(InitializeError::NotAllowed(_)) => {
+                        Error::InvalidArgument("the node already belongs to a cluster".into())
+                    }
+                    RaftError::APIError(InitializeError::NotInMembers(_)) => {
+                        Error::InvalidArgument("the node is not among the members".into())
+                    }
+                    RaftError::APIError(InitializeError::InvalidMembership(error)) => {
+                        Error::InvalidArgument(error.to_string())
+                    }
+                    RaftError::Fatal(error) => Error::Failed(error.to_string()),
+                })?;
+                // openraft may return before the membership entry is synced.
+                let synced = inner.run_blocking(|inner| Ok(inner.log.sync()?));
+                synced.await
+            })
+            .await
         })
-        .await
     }
 
     /// Handles an encoded request from another node and returns the encoded response. Callable from any thread.
-    pub async fn handle(&self, request: Bytes) -> Bytes {
-        let inner = Arc::clone(&self.inner);
-        let answer = self.on_runtime(async move { Ok(inner.handle_request(&request).await) });
-        // The node's thread ended during the request, which may still have taken effect.
-        let closed = |_| Response::Refused(Refusal::Unknown("the node was closed".into()));
-        let answer = answer.await.unwrap_or_else(closed);
-        answer.encode().into()
+    pub fn handle(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
+        Box::pin(async move {
+            let inner = Arc::clone(&self.inner);
+            let answer = self.on_runtime(async move { Ok(inner.handle_request(&request).await) });
+            // The node's thread ended during the request, which may still have taken effect.
+            let closed = |_| Response::Refused(Refusal::Unknown("the node was closed".into()));
+            let answer = answer.await.unwrap_or_else(closed);
+            answer.encode().into()
+        })
     }
 
     /// Installs a snapshot that did not arrive through [`Node::handle`]. Returns this node's resulting vote.
@@ -426,20 +430,22 @@ impl Node {
     }
 
     /// Stops Raft, flushes the memtables, and closes the engine and the log.
-    pub async fn shutdown(&self) -> Result<()> {
-        self.shutdown_within(Duration::MAX).await
+    pub fn shutdown(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.shutdown_within(Duration::MAX).await })
     }
 
     /// Like [`Node::shutdown`], but flushes for at most `time_limit`. Unflushed data is recovered from the log.
-    pub async fn shutdown_within(&self, time_limit: Duration) -> Result<()> {
-        self.stop().await;
-        let inner = Arc::clone(&self.inner);
-        inner
-            .run_blocking(move |inner| {
-                let machine = inner.machine.close(time_limit);
-                machine.and(inner.log.close())
-            })
-            .await
+    pub fn shutdown_within(&self, time_limit: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.stop().await;
+            let inner = Arc::clone(&self.inner);
+            inner
+                .run_blocking(move |inner| {
+                    let machine = inner.machine.close(time_limit);
+                    machine.and(inner.log.close())
+                })
+                .await
+        })
     }
 
     /// Stops Raft and fails pending requests, without flushing or closing files.

@@ -44,7 +44,7 @@ use firn_io::Env;
 use firn_io::checksum::crc32c;
 use firn_io::exec::Priority;
 use firn_io::fs::{File, OpenMode, link_or_copy};
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 use xxhash_rust::xxh3::Xxh3;
 

@@ -36,12 +36,12 @@ impl Namespaces {
             {
                 Err(error) if error.is_fenced() => {}
                 Ok(true) => {
-                    return Box::pin(self.catalog.publish()).await.map(|()| true);
+                    return self.catalog.publish().await.map(|()| true);
                 }
                 created => return created,
             }
         }
-        Box::pin(self.catalog.create_in_shards(name)).await
+        self.catalog.create_in_shards(name).await
     }
 }
 

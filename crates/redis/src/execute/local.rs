@@ -92,8 +92,10 @@ impl Redis {
             options.is_fresh |= needs_barrier;
         }
         if let Some(delivery) = origin.delivery.filter(|delivery| delivery.id.is_some()) {
-            let replies =
-                Box::pin(self.store.ensure_system_namespace(dedup::REPLY_NAMESPACE)).await?;
+            let replies = self
+                .store
+                .ensure_system_namespace(dedup::REPLY_NAMESPACE)
+                .await?;
             job.dedup = Some((delivery, replies));
         }
         let mut max_wait = origin.max_wait;

@@ -11,6 +11,7 @@ use super::{Inner, Node};
 use crate::error::{Error, Result};
 use crate::message::{AddressUpdateResponse, Refusal, Request, Response};
 use crate::replicator::MemberChange;
+use crate::transport::BoxFuture;
 use crate::transport::{Class, Peer};
 use crate::types::{Member, NodeId};
 
@@ -23,44 +24,48 @@ impl Node {
     ///
     /// # Errors
     /// The node is not a member, is unreachable, or does not respond in time.
-    pub async fn announce_address(
+    pub fn announce_address(
         &self,
         to: NodeId,
         announced: Member,
-    ) -> Result<Option<AddressUpdateResponse>> {
-        let status = self.inner.status();
-        let Some(member) = status.membership.nodes.get(&to) else {
-            return Err(Error::InvalidArgument(format!("node {to} is not a member")));
-        };
-        let peer = Peer {
-            id: to,
-            address: member.address.clone(),
-        };
-        self.announce_address_to(&peer, announced).await
+    ) -> BoxFuture<'_, Result<Option<AddressUpdateResponse>>> {
+        Box::pin(async move {
+            let status = self.inner.status();
+            let Some(member) = status.membership.nodes.get(&to) else {
+                return Err(Error::InvalidArgument(format!("node {to} is not a member")));
+            };
+            let peer = Peer {
+                id: to,
+                address: member.address.clone(),
+            };
+            self.announce_address_to(&peer, announced).await
+        })
     }
 
     /// Like [`Node::announce_address`], for a node that has not received the membership yet.
     ///
     /// # Errors
     /// The peer is unreachable, or does not respond in time.
-    pub async fn announce_address_to(
-        &self,
-        peer: &Peer,
+    pub fn announce_address_to<'a>(
+        &'a self,
+        peer: &'a Peer,
         announced: Member,
-    ) -> Result<Option<AddressUpdateResponse>> {
-        let request = Request::AddressUpdate(self.inner.id, announced)
-            .encode()
-            .into();
-        let transport = &self.inner.node_env.transport;
-        let answer = transport.call(peer, Class::Urgent, request, ANNOUNCE_TIMEOUT);
-        let answer = answer
-            .await
-            .map_err(|error| Error::Unknown(error.to_string()))?;
-        match Response::decode(&answer)? {
-            Response::AddressUpdate(answer) => Ok(Some(answer)),
-            Response::Refused(Refusal::Malformed(_)) => Ok(None),
-            other => Err(Error::Protocol(format!("{other:?}"))),
-        }
+    ) -> BoxFuture<'a, Result<Option<AddressUpdateResponse>>> {
+        Box::pin(async move {
+            let request = Request::AddressUpdate(self.inner.id, announced)
+                .encode()
+                .into();
+            let transport = &self.inner.node_env.transport;
+            let answer = transport.call(peer, Class::Urgent, request, ANNOUNCE_TIMEOUT);
+            let answer = answer
+                .await
+                .map_err(|error| Error::Unknown(error.to_string()))?;
+            match Response::decode(&answer)? {
+                Response::AddressUpdate(answer) => Ok(Some(answer)),
+                Response::Refused(Refusal::Malformed(_)) => Ok(None),
+                other => Err(Error::Protocol(format!("{other:?}"))),
+            }
+        })
     }
 }
 

@@ -18,6 +18,7 @@ use crate::node::{Inner, Node};
 use crate::planted::{self, Bug};
 use crate::raft::config::{Data, Reply};
 use crate::raft::errors::client_error;
+use crate::transport::BoxFuture;
 use crate::types::NodeId;
 
 impl Node {
@@ -33,15 +34,17 @@ impl Node {
 
     /// Upgrades the cluster to the newest format version that this build supports. Returns that version once this node
     /// has applied the upgrade. Leader only, and irreversible.
-    pub async fn upgrade(&self) -> Result<u16> {
-        self.upgrade_to(formats::NEWEST).await
+    pub fn upgrade(&self) -> BoxFuture<'_, Result<u16>> {
+        Box::pin(async move { self.upgrade_to(formats::NEWEST).await })
     }
 
     /// Like [`Node::upgrade`], but only to the version `needed`, so that builds which support it can still run.
-    pub async fn upgrade_to(&self, needed: u16) -> Result<u16> {
-        let inner = Arc::clone(&self.inner);
-        self.on_runtime(async move { inner.upgrade(needed).await })
-            .await
+    pub fn upgrade_to(&self, needed: u16) -> BoxFuture<'_, Result<u16>> {
+        Box::pin(async move {
+            let inner = Arc::clone(&self.inner);
+            self.on_runtime(async move { inner.upgrade(needed).await })
+                .await
+        })
     }
 }
 

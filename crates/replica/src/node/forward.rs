@@ -87,16 +87,18 @@ impl Node {
 
     /// After a transfer, waits until the other nodes have stopped sending requests to this one, and have their
     /// responses. A node that stopped at once would leave their outcomes unknown.
-    pub async fn finish_forwarded_requests(&self) {
-        let inner = &self.inner;
-        let heartbeat = inner.options.timing.heartbeat;
-        // The others learn of the new leader with its first heartbeat.
-        sleep(heartbeat * 2).await;
-        while inner.forwarded_requests.load(Ordering::Acquire) > 0 {
+    pub fn finish_forwarded_requests(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let inner = &self.inner;
+            let heartbeat = inner.options.timing.heartbeat;
+            // The others learn of the new leader with its first heartbeat.
+            sleep(heartbeat * 2).await;
+            while inner.forwarded_requests.load(Ordering::Acquire) > 0 {
+                sleep(FINISH_POLL_INTERVAL).await;
+            }
+            // Let the last response leave.
             sleep(FINISH_POLL_INTERVAL).await;
-        }
-        // Let the last response leave.
-        sleep(FINISH_POLL_INTERVAL).await;
+        })
     }
 
     /// The timeout for a request to the cluster.
@@ -115,45 +117,47 @@ impl Node {
     ///
     /// # Errors
     /// The outcome of the call is unknown.
-    pub async fn forward(&self, call: Bytes, may_be_slow: bool) -> Result<Option<Bytes>> {
-        self.inner.wait_thawed().await;
-        let Some(leader) = self.inner.forward_target() else {
-            return Ok(None);
-        };
-        let request = Request::Forward(call).encode().into();
-        let (transport, limit) = (&self.inner.node_env.transport, self.request_timeout());
-        let answer = if may_be_slow {
-            tokio::select! {
-                biased;
-                answer = transport.call(&leader, Class::Call, request, limit.max(SLOW_CALL_TIMEOUT)) => answer,
-                () = self.inner.leader_lost_after(&leader, limit) => Err(TransportError::Timeout),
-            }
-        } else {
-            transport.call(&leader, Class::Call, request, limit).await
-        };
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(TransportError::Unreachable(_)) => {
-                // Suspend calls for a while. The leader may run a pre-release build, which negotiates the same protocol
-                // version but does not support calls.
-                let now = self.inner.node_env.env.clock.monotonic();
-                *self.inner.forward_backoff.lock() = Some((leader.id, now + FORWARD_BACKOFF));
+    pub fn forward(&self, call: Bytes, may_be_slow: bool) -> BoxFuture<'_, Result<Option<Bytes>>> {
+        Box::pin(async move {
+            self.inner.wait_thawed().await;
+            let Some(leader) = self.inner.forward_target() else {
                 return Ok(None);
+            };
+            let request = Request::Forward(call).encode().into();
+            let (transport, limit) = (&self.inner.node_env.transport, self.request_timeout());
+            let answer = if may_be_slow {
+                tokio::select! {
+                    biased;
+                    answer = transport.call(&leader, Class::Call, request, limit.max(SLOW_CALL_TIMEOUT)) => answer,
+                    () = self.inner.leader_lost_after(&leader, limit) => Err(TransportError::Timeout),
+                }
+            } else {
+                transport.call(&leader, Class::Call, request, limit).await
+            };
+            let answer = match answer {
+                Ok(answer) => answer,
+                Err(TransportError::Unreachable(_)) => {
+                    // Suspend calls for a while. The leader may run a pre-release build, which negotiates the same protocol
+                    // version but does not support calls.
+                    let now = self.inner.node_env.env.clock.monotonic();
+                    *self.inner.forward_backoff.lock() = Some((leader.id, now + FORWARD_BACKOFF));
+                    return Ok(None);
+                }
+                Err(error) => {
+                    return Err(Error::Unknown(format!(
+                        "request to the leader failed: {error}"
+                    )));
+                }
+            };
+            match Response::decode(&answer) {
+                Ok(Response::Forward(answer)) => Ok(Some(answer)),
+                // `Malformed` comes from a leader that has since restarted with an older build.
+                Ok(Response::Refused(Refusal::NotLeader(_) | Refusal::Malformed(_))) => Ok(None),
+                other => Err(Error::Unknown(format!(
+                    "unexpected response from the leader: {other:?}"
+                ))),
             }
-            Err(error) => {
-                return Err(Error::Unknown(format!(
-                    "request to the leader failed: {error}"
-                )));
-            }
-        };
-        match Response::decode(&answer) {
-            Ok(Response::Forward(answer)) => Ok(Some(answer)),
-            // `Malformed` comes from a leader that has since restarted with an older build.
-            Ok(Response::Refused(Refusal::NotLeader(_) | Refusal::Malformed(_))) => Ok(None),
-            other => Err(Error::Unknown(format!(
-                "unexpected response from the leader: {other:?}"
-            ))),
-        }
+        })
     }
 
     /// Broadcasts a call to all other members, in call order. Best effort: unreachable or slow nodes miss it.

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 use crate::node::{Inner, Node};
+use crate::transport::BoxFuture;
 
 /// The time after which a hold lapses.
 const MAX_HOLD: Duration = Duration::from_millis(100);
@@ -123,45 +124,49 @@ impl Drop for WriteHold {
 impl Node {
     /// Stops proposing writes, and waits until the entries in flight are applied. A read barrier may wait for an entry,
     /// so pass it first.
-    pub async fn hold_writes(&self) -> Result<WriteHold> {
-        let (inner, holds) = (Arc::clone(&self.inner), &self.inner.writes.holds);
-        let id = {
-            let mut state = holds.state.lock();
-            let id = state.next_id;
-            state.next_id += 1;
-            state.active.insert(id, Duration::MAX);
-            id
-        };
-        let since = inner.monotonic();
-        let hold = WriteHold { inner, id, since };
-        loop {
-            let changed = holds.changed.notified();
-            if !self.inner.is_leader() {
-                return Err(self.inner.no_leader_error());
-            }
-            {
+    pub fn hold_writes(&self) -> BoxFuture<'_, Result<WriteHold>> {
+        Box::pin(async move {
+            let (inner, holds) = (Arc::clone(&self.inner), &self.inner.writes.holds);
+            let id = {
                 let mut state = holds.state.lock();
-                if state.proposer != Proposer::Proposing && self.inner.writes.is_idle() {
-                    state.active.insert(id, self.inner.monotonic() + MAX_HOLD);
-                    return Ok(hold);
-                }
-                // The proposer may have ended this hold together with older ones.
+                let id = state.next_id;
+                state.next_id += 1;
                 state.active.insert(id, Duration::MAX);
+                id
+            };
+            let since = inner.monotonic();
+            let hold = WriteHold { inner, id, since };
+            loop {
+                let changed = holds.changed.notified();
+                if !self.inner.is_leader() {
+                    return Err(self.inner.no_leader_error());
+                }
+                {
+                    let mut state = holds.state.lock();
+                    if state.proposer != Proposer::Proposing && self.inner.writes.is_idle() {
+                        state.active.insert(id, self.inner.monotonic() + MAX_HOLD);
+                        return Ok(hold);
+                    }
+                    // The proposer may have ended this hold together with older ones.
+                    state.active.insert(id, Duration::MAX);
+                }
+                // Wake up periodically, because the entries of a partitioned leader never complete.
+                let _ = timeout(MAX_HOLD, changed).await;
             }
-            // Wake up periodically, because the entries of a partitioned leader never complete.
-            let _ = timeout(MAX_HOLD, changed).await;
-        }
+        })
     }
 
     /// Confirms with a quorum that this node leads, and waits until it has applied everything that was committed before
     /// the call. Unlike a read barrier it never needs a new entry, so it completes during a [`WriteHold`].
-    pub async fn confirm_applied(&self) -> Result<()> {
-        let inner = Arc::clone(&self.inner);
-        let index = self.on_runtime(async move {
-            let confirmed = timeout(inner.options.request_timeout, inner.quorum_index()).await;
-            confirmed.unwrap_or(Err(Error::NoQuorum))
-        });
-        self.wait_applied(index.await?).await
+    pub fn confirm_applied(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let inner = Arc::clone(&self.inner);
+            let index = self.on_runtime(async move {
+                let confirmed = timeout(inner.options.request_timeout, inner.quorum_index()).await;
+                confirmed.unwrap_or(Err(Error::NoQuorum))
+            });
+            self.wait_applied(index.await?).await
+        })
     }
 
     /// The time of the last applied entry, by which reads judge expiry, in Unix milliseconds.

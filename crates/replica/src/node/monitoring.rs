@@ -12,6 +12,7 @@ use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::{Inner, Node};
 use crate::task_report::TaskReporter;
+use crate::transport::BoxFuture;
 use crate::transport::{Class, Peer};
 use crate::types::LogId;
 
@@ -54,15 +55,21 @@ impl Node {
     ///
     /// # Errors
     /// The node is unreachable, has stopped, or does not respond in time.
-    pub async fn ping(&self, peer: &Peer, time_limit: Duration) -> Result<Bytes> {
-        let request = Request::Ping.encode().into();
-        let transport = &self.inner.node_env.transport;
-        let answer = transport.call(peer, Class::Urgent, request, time_limit);
-        match Response::decode(&answer.await.map_err(|_| Error::NoQuorum)?)? {
-            Response::Ping(reply) => Ok(reply),
-            Response::Refused(Refusal::Malformed(_)) => Ok(Bytes::new()),
-            other => Err(Error::Protocol(format!("{other:?}"))),
-        }
+    pub fn ping<'a>(
+        &'a self,
+        peer: &'a Peer,
+        time_limit: Duration,
+    ) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(async move {
+            let request = Request::Ping.encode().into();
+            let transport = &self.inner.node_env.transport;
+            let answer = transport.call(peer, Class::Urgent, request, time_limit);
+            match Response::decode(&answer.await.map_err(|_| Error::NoQuorum)?)? {
+                Response::Ping(reply) => Ok(reply),
+                Response::Refused(Refusal::Malformed(_)) => Ok(Bytes::new()),
+                other => Err(Error::Protocol(format!("{other:?}"))),
+            }
+        })
     }
 }
 

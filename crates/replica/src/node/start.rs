@@ -37,6 +37,7 @@ use crate::sim_control::SimProcess;
 use crate::task_report::TaskReporter;
 use crate::time::ClusterTime;
 use crate::transfer::SnapshotReceiver;
+use crate::transport::BoxFuture;
 
 impl Node {
     /// Starts a node in the caller's runtime, which must be a current-thread runtime.
@@ -44,20 +45,22 @@ impl Node {
     /// # Errors
     /// The directory belongs to another node, is corrupt or unreadable, or the log ends before the state machine's
     /// position. Nothing is changed then. Do not start the node with this ID again until the cause is known.
-    pub async fn start(options: NodeOptions, node_env: NodeEnv) -> Result<Self> {
-        Self::start_at(options, node_env, None).await
+    pub fn start(options: NodeOptions, node_env: NodeEnv) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move { Self::start_at(options, node_env, None).await })
     }
 
     /// Like [`Node::start`], but runs the node's tasks under `process`. For simulations.
-    pub async fn start_simulated(
+    pub fn start_simulated(
         options: NodeOptions,
         node_env: NodeEnv,
         process: Arc<SimProcess>,
-    ) -> Result<Self> {
-        let starting = Self::start_at(options, node_env, Some(Arc::clone(&process)));
-        let started = process.spawn(starting).await;
-        // A join error means that the process was killed during startup.
-        started.unwrap_or(Err(Error::Closed))
+    ) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let starting = Self::start_at(options, node_env, Some(Arc::clone(&process)));
+            let started = process.spawn(starting).await;
+            // A join error means that the process was killed during startup.
+            started.unwrap_or(Err(Error::Closed))
+        })
     }
 
     /// Reseeds this thread's random number generator, from which Raft draws election timeouts. Makes a repeated

@@ -56,7 +56,7 @@ impl ShardHandler for IncomingCalls {
         let core = self.core.clone();
         // A task of its own, so that a lost connection does not cancel the call between two of its steps.
         let call = async move { core.shards().rpc.handle_shard_call(request).await };
-        let call = tasks::spawn_on(&runtime, call);
+        let call = tasks::spawn_on(runtime, call);
         Box::pin(async move { call.await.ok().flatten() })
     }
 }

@@ -27,10 +27,12 @@ const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const OK: HeaderValue = HeaderValue::from_static("0");
 
 /// Decodes the single message of a request.
-pub(crate) fn read<M: Message + Default>(
-    headers: &HeaderMap,
-    mut body: Bytes,
-) -> Result<M, Status> {
+pub(crate) fn read<M: Message + Default>(headers: &HeaderMap, body: Bytes) -> Result<M, Status> {
+    codec::decode(without_prefix(headers, body)?)
+}
+
+/// The encoded message in a body.
+fn without_prefix(headers: &HeaderMap, mut body: Bytes) -> Result<Bytes, Status> {
     if let Some(encoding) = headers.get(ENCODING)
         && encoding != "identity"
     {
@@ -67,7 +69,7 @@ pub(crate) fn read<M: Message + Default>(
             body.len()
         ));
     }
-    codec::decode(body)
+    Ok(body)
 }
 
 /// Builds a reply that contains `message`.

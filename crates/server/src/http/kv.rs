@@ -113,7 +113,7 @@ pub(crate) async fn put(
         durability,
     };
     let done = if is_document {
-        Box::pin(frontend.service.write_document(ns, write)).await?
+        frontend.service.write_document(ns, write).await?
     } else {
         frontend.service.write(ns, write).await?
     };

@@ -10,7 +10,7 @@ use firn_engine::Db;
 use firn_io::Env;
 use firn_io::stable_clock::StableClock;
 use firn_peer::Tls;
-use firn_replica::tasks;
+use firn_replica::tasks::spawn_blocking;
 use firn_service::access::Configured;
 use firn_service::redis::databases::{MAX_DATABASES, database_name};
 use firn_service::{Caller, Core, Parts};
@@ -264,7 +264,7 @@ async fn open_store(
         let dir = config.data_dir.clone();
         check_standalone(&env, &dir)?;
         let open = move || Db::open_with(env_of_db, dir, options);
-        let opening = tasks::spawn_blocking(open);
+        let opening = spawn_blocking(open);
         let db = opening.await.map_err(io::Error::other)??;
         if let Some(detail) = shard_data_warning(&db, &config.data_dir)? {
             return Err(misconfigured("data_dir", detail));

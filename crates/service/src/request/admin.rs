@@ -10,6 +10,7 @@ use firn_api::http::{LevelBody, StatsReply, VerifyProblem, VerifyReply};
 use firn_engine::Namespace;
 use firn_engine::types::LevelStats;
 use firn_redis::state::keyspace::MAX_WAIT;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::Right;
 use firn_store::error::{Error, Result};
 use firn_store::range::Range;
@@ -36,12 +37,14 @@ impl Service {
     ///
     /// # Errors
     /// I/O.
-    pub async fn flush(&self) -> Result<()> {
-        self.caller().require_global(Right::Admin)?;
-        let service = self.clone();
-        self.store()
-            .blocking(move || Ok(service.store().engine().flush()?))
-            .await
+    pub fn flush(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.caller().require_global(Right::Admin)?;
+            let service = self.clone();
+            self.store()
+                .blocking(move || Ok(service.store().engine().flush()?))
+                .await
+        })
     }
 
     /// Writes all memtables to SSTables, on this thread.
@@ -65,17 +68,19 @@ impl Service {
     ///
     /// # Errors
     /// Namespace not found, cancelled, I/O.
-    pub async fn compact(&self, namespace: &str, range: Range) -> Result<()> {
-        self.store()
-            .scope_of(self.caller(), namespace)?
-            .need_admin()?;
-        let service = self.clone();
-        let scoped = self.store().scoped_namespace(self.caller(), namespace)?;
-        let compact = move || {
-            let compactions = &service.inner.compactions;
-            compactions.run(service.store(), scoped.namespace, &range)
-        };
-        self.store().blocking(compact).await
+    pub fn compact<'a>(&'a self, namespace: &'a str, range: Range) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.store()
+                .scope_of(self.caller(), namespace)?
+                .need_admin()?;
+            let service = self.clone();
+            let scoped = self.store().scoped_namespace(self.caller(), namespace)?;
+            let compact = move || {
+                let compactions = &service.inner.compactions;
+                compactions.run(service.store(), scoped.namespace, &range)
+            };
+            self.store().blocking(compact).await
+        })
     }
 
     /// The running calls of [`Service::compact`] in the namespaces that the caller administers.
@@ -105,111 +110,120 @@ impl Service {
     ///
     /// # Errors
     /// The name is not a single plain path component, or already exists; the store is sharded; I/O.
-    pub async fn checkpoint(&self, name: Option<String>) -> Result<String> {
-        self.caller().require_global(Right::Admin)?;
-        self.check_can_checkpoint()?;
-        let name = name.unwrap_or_else(|| format!("checkpoint-{}", self.store().clock().unix_ms()));
-        let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
-        if name.is_empty()
-            || name.len() > MAX_CHECKPOINT_NAME_BYTES
-            || name.starts_with('.')
-            || !name.bytes().all(plain)
-        {
-            let rule = "up to 100 letters, digits, '-', '_' or '.', not starting with '.'";
-            return Err(Error::invalid(format!(
-                "{name:?} is not a valid checkpoint name: use {rule}"
-            )));
-        }
-        let service = self.clone();
-        self.store()
-            .blocking(move || {
-                let parts = &service.store().parts;
-                let path = parts.checkpoint_dir.join(&name);
-                parts
-                    .fs
-                    .create_dir_all(&parts.checkpoint_dir)
-                    .map_err(firn_engine::Error::from)?;
-                if parts.fs.exists(&path).map_err(firn_engine::Error::from)? {
-                    let detail = format!("{} already exists", path.display());
-                    return Err(Error::new(Code::CheckpointExists, detail));
-                }
-                service.run_checkpoint_hook();
-                service.store().engine().checkpoint(&path)?;
-                Ok(path.display().to_string())
-            })
-            .await
+    pub fn checkpoint(&self, name: Option<String>) -> BoxFuture<'_, Result<String>> {
+        Box::pin(async move {
+            self.caller().require_global(Right::Admin)?;
+            self.check_can_checkpoint()?;
+            let name =
+                name.unwrap_or_else(|| format!("checkpoint-{}", self.store().clock().unix_ms()));
+            let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
+            if name.is_empty()
+                || name.len() > MAX_CHECKPOINT_NAME_BYTES
+                || name.starts_with('.')
+                || !name.bytes().all(plain)
+            {
+                let rule = "up to 100 letters, digits, '-', '_' or '.', not starting with '.'";
+                return Err(Error::invalid(format!(
+                    "{name:?} is not a valid checkpoint name: use {rule}"
+                )));
+            }
+            let service = self.clone();
+            self.store()
+                .blocking(move || {
+                    let parts = &service.store().parts;
+                    let path = parts.checkpoint_dir.join(&name);
+                    parts
+                        .fs
+                        .create_dir_all(&parts.checkpoint_dir)
+                        .map_err(firn_engine::Error::from)?;
+                    if parts.fs.exists(&path).map_err(firn_engine::Error::from)? {
+                        let detail = format!("{} already exists", path.display());
+                        return Err(Error::new(Code::CheckpointExists, detail));
+                    }
+                    service.run_checkpoint_hook();
+                    service.store().engine().checkpoint(&path)?;
+                    Ok(path.display().to_string())
+                })
+                .await
+        })
     }
 
     /// Reads the whole store and verifies every checksum and invariant, while the server keeps serving.
     ///
     /// # Errors
     /// I/O. Corruption is reported in the reply, not as an error.
-    pub async fn verify(&self) -> Result<VerifyReply> {
-        self.caller().require_global(Right::Admin)?;
-        let service = self.clone();
-        self.store()
-            .blocking(move || {
-                let report = service.store().engine().verify()?;
-                let problems: Vec<_> = report
-                    .problems
-                    .into_iter()
-                    .map(|p| VerifyProblem {
-                        path: p.path.display().to_string(),
-                        offset: p.offset,
-                        detail: p.detail,
+    pub fn verify(&self) -> BoxFuture<'_, Result<VerifyReply>> {
+        Box::pin(async move {
+            self.caller().require_global(Right::Admin)?;
+            let service = self.clone();
+            self.store()
+                .blocking(move || {
+                    let report = service.store().engine().verify()?;
+                    let problems: Vec<_> = report
+                        .problems
+                        .into_iter()
+                        .map(|p| VerifyProblem {
+                            path: p.path.display().to_string(),
+                            offset: p.offset,
+                            detail: p.detail,
+                        })
+                        .collect();
+                    let counter = &service.inner.verify_problems;
+                    counter.fetch_add(problems.len() as u64, Ordering::Relaxed);
+                    let clean = problems.is_empty();
+                    let files = report.files;
+                    let bytes = report.bytes;
+                    let entries = report.entries;
+                    Ok(VerifyReply {
+                        clean,
+                        files,
+                        bytes,
+                        entries,
+                        log_operations: report.log_operations,
+                        problems,
                     })
-                    .collect();
-                let counter = &service.inner.verify_problems;
-                counter.fetch_add(problems.len() as u64, Ordering::Relaxed);
-                let clean = problems.is_empty();
-                let files = report.files;
-                let bytes = report.bytes;
-                let entries = report.entries;
-                Ok(VerifyReply {
-                    clean,
-                    files,
-                    bytes,
-                    entries,
-                    log_operations: report.log_operations,
-                    problems,
                 })
-            })
-            .await
+                .await
+        })
     }
 
     /// The engine's gauges and counters. The front end fills in uptime and connections.
     ///
     /// # Errors
     /// Permission denied, or the server is shutting down.
-    pub async fn stats(&self) -> Result<StatsReply> {
-        self.caller().require_global(Right::Admin)?;
-        let service = self.clone();
-        self.store().blocking(move || Ok(service.stats_now())).await
+    pub fn stats(&self) -> BoxFuture<'_, Result<StatsReply>> {
+        Box::pin(async move {
+            self.caller().require_global(Right::Admin)?;
+            let service = self.clone();
+            self.store().blocking(move || Ok(service.stats_now())).await
+        })
     }
 
     /// The LSM levels of every namespace, including system namespaces.
     ///
     /// # Errors
     /// Permission denied, or the server is shutting down.
-    pub async fn trees(&self) -> Result<Vec<TreeBody>> {
-        self.caller().require_global(Right::Admin)?;
-        let service = self.clone();
-        self.store()
-            .blocking(move || {
-                let db = service.store().engine();
-                let level = |level: &LevelStats| LevelBody {
-                    level: level.level as u64,
-                    files: level.files,
-                    bytes: level.bytes,
-                };
-                let tree = |namespace: &Namespace| TreeBody {
-                    id: namespace.id().0,
-                    name: namespace.name().to_owned(),
-                    levels: db.levels(namespace).iter().map(level).collect(),
-                };
-                Ok(db.namespaces().iter().map(tree).collect())
-            })
-            .await
+    pub fn trees(&self) -> BoxFuture<'_, Result<Vec<TreeBody>>> {
+        Box::pin(async move {
+            self.caller().require_global(Right::Admin)?;
+            let service = self.clone();
+            self.store()
+                .blocking(move || {
+                    let db = service.store().engine();
+                    let level = |level: &LevelStats| LevelBody {
+                        level: level.level as u64,
+                        files: level.files,
+                        bytes: level.bytes,
+                    };
+                    let tree = |namespace: &Namespace| TreeBody {
+                        id: namespace.id().0,
+                        name: namespace.name().to_owned(),
+                        levels: db.levels(namespace).iter().map(level).collect(),
+                    };
+                    Ok(db.namespaces().iter().map(tree).collect())
+                })
+                .await
+        })
     }
 
     fn stats_now(&self) -> StatsReply {

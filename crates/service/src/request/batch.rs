@@ -5,6 +5,7 @@ use firn_api::code::Code;
 use firn_engine::Durability;
 use firn_engine::key::prefix_end;
 use firn_redis::table::COMMANDS;
+use firn_replica::transport::BoxFuture;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
 use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
@@ -197,23 +198,25 @@ impl Service {
     ///
     /// # Errors
     /// As [`Service::batch`].
-    pub async fn delete_range(
-        &self,
-        namespace: &str,
+    pub fn delete_range<'a>(
+        &'a self,
+        namespace: &'a str,
         range: Range,
         durability: Durability,
-    ) -> Result<BatchWritten> {
-        let key = Bytes::new();
-        let action = Action::DeleteRange(range);
-        let op = Op {
-            namespace: None,
-            key,
-            action,
-            condition: None,
-        };
-        self.batch(namespace, vec![op], durability)
-            .await
-            .map_err(|e| Error { index: None, ..e })
+    ) -> BoxFuture<'a, Result<BatchWritten>> {
+        Box::pin(async move {
+            let key = Bytes::new();
+            let action = Action::DeleteRange(range);
+            let op = Op {
+                namespace: None,
+                key,
+                action,
+                condition: None,
+            };
+            self.batch(namespace, vec![op], durability)
+                .await
+                .map_err(|e| Error { index: None, ..e })
+        })
     }
 
     /// Builds a batch, submits it with retries under backpressure, and waits for the acknowledgement. `build` runs
@@ -238,7 +241,7 @@ impl Service {
             self.store().blocking(build).await?
         });
         if has_conditions && let Some(batch) = &batch {
-            Box::pin(self.store().expire_keys_of_conditions(batch)).await?;
+            self.store().expire_keys_of_conditions(batch).await?;
         }
         if !self.store().is_sharded()
             || batch
@@ -257,7 +260,7 @@ impl Service {
             }
         }
         let batch = batch.ok_or_else(|| self.store().pool().lost_job())?;
-        Box::pin(self.shards().committer.write_to_shards(batch)).await
+        self.shards().committer.write_to_shards(batch).await
     }
 }
 

@@ -117,12 +117,10 @@ impl Service {
                 entry => return entry,
             }
         }
-        Box::pin(
-            self.shards()
-                .scanner
-                .get_from_owner(namespace, key, consistency),
-        )
-        .await
+        self.shards()
+            .scanner
+            .get_from_owner(namespace, key, consistency)
+            .await
     }
 
     /// Reads many keys from one snapshot, and returns their entries in request order.
@@ -160,12 +158,11 @@ impl Service {
                 }
             }
             let keys = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
-            let found = Box::pin(self.shards().scanner.read_keys_over_shards(
-                namespace,
-                keys,
-                consistency,
-            ))
-            .await?;
+            let found = self
+                .shards()
+                .scanner
+                .read_keys_over_shards(namespace, keys, consistency)
+                .await?;
             let entries = found.into_iter().enumerate().map(|(index, found)| {
                 let entry = found.map(string_entry).transpose();
                 entry.map_err(|error| error.at(index))
@@ -276,7 +273,7 @@ impl Service {
             self.redis().require_room()?;
         }
         if self.redis().notify_flags() != 0 {
-            return Box::pin(self.write_and_notify(namespace, write)).await;
+            return self.write_and_notify(namespace, write).await;
         }
         let bytes = write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
         let has_condition = write.condition.is_some();

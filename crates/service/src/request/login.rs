@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_replica::tasks;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::credential::Credential;
 use firn_store::access::queues::QueuePermit;
 use firn_store::access::rate_limit::Client;
@@ -159,37 +160,39 @@ impl Core {
         user.map_or_else(Vec::new, |user| user.passwords.clone())
     }
 
-    async fn by_password(&self, attempt: &Attempt) -> Result<Option<Caller>> {
-        let access = self.store().access();
-        let user = &attempt.user;
-        if let Some(caller) = access.directory().log_in(user, Credential::NoPassword) {
-            return Ok(Some(caller));
-        }
-        let was_rejected = || {
-            let key = attempt.cache_key(&self.hashes_of(user).join(" "));
-            access.rejected.has(&key, &attempt.password)
-        };
-        if was_rejected() {
-            return Ok(None);
-        }
-        let permit = self.enter_name_queue(attempt).await?;
-        // Check the caches again after the wait: the connections of a pool present the same password at the same time.
-        let cached = self.by_cached_password(attempt);
-        if cached.is_some() || was_rejected() {
-            return Ok(cached);
-        }
-        let pause = self.backoff_for_user(attempt);
-        if !pause.is_zero() {
-            tokio::time::sleep(pause).await;
-        }
-        // A separate task holds the permits and counts the failure, even if the client cancels its request.
-        let core = self.clone();
-        let attempt = attempt.clone();
-        let check = tasks::spawn(async move {
-            let _permit = permit;
-            core.check_password(&attempt).await
-        });
-        check.await.map_err(|_| Error::shutting_down())?
+    fn by_password<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Caller>>> {
+        Box::pin(async move {
+            let access = self.store().access();
+            let user = &attempt.user;
+            if let Some(caller) = access.directory().log_in(user, Credential::NoPassword) {
+                return Ok(Some(caller));
+            }
+            let was_rejected = || {
+                let key = attempt.cache_key(&self.hashes_of(user).join(" "));
+                access.rejected.has(&key, &attempt.password)
+            };
+            if was_rejected() {
+                return Ok(None);
+            }
+            let permit = self.enter_name_queue(attempt).await?;
+            // Check the caches again after the wait: the connections of a pool present the same password at the same time.
+            let cached = self.by_cached_password(attempt);
+            if cached.is_some() || was_rejected() {
+                return Ok(cached);
+            }
+            let pause = self.backoff_for_user(attempt);
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+            // A separate task holds the permits and counts the failure, even if the client cancels its request.
+            let core = self.clone();
+            let attempt = attempt.clone();
+            let check = tasks::spawn(async move {
+                let _permit = permit;
+                core.check_password(&attempt).await
+            });
+            check.await.map_err(|_| Error::shutting_down())?
+        })
     }
 
     fn backoff_for_user(&self, attempt: &Attempt) -> Duration {

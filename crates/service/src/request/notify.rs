@@ -21,6 +21,7 @@ use firn_engine::Durability;
 use firn_redis::pubsub::event::{Event, notify};
 use firn_redis::syntax::databases::{database_among, database_name};
 use firn_replica::tasks;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::Right;
 use firn_store::error::{Error, Result};
 use firn_store::limits;
@@ -156,25 +157,31 @@ fn checks_of(existence: &Existence) -> Vec<Op> {
 
 impl Service {
     /// Writes or deletes a key, and publishes its keyspace notifications.
-    pub(super) async fn write_and_notify(&self, namespace: &str, write: Write) -> Result<Written> {
-        let expiry = write.expiry;
-        let op = Op {
-            namespace: None,
-            key: write.key,
-            action: write
-                .value
-                .map_or(Action::Delete, |value| Action::Put { value, expiry }),
-            condition: write.condition,
-        };
-        let written = self.apply_and_notify(namespace, vec![op], write.durability);
-        // The request has a single operation, so the error needs no index.
-        let written = written.await.map_err(|error| Error {
-            index: None,
-            ..error
-        })?;
-        Ok(Written {
-            version: written.versions[0].unwrap_or_default(),
-            durability: written.durability,
+    pub(super) fn write_and_notify<'a>(
+        &'a self,
+        namespace: &'a str,
+        write: Write,
+    ) -> BoxFuture<'a, Result<Written>> {
+        Box::pin(async move {
+            let expiry = write.expiry;
+            let op = Op {
+                namespace: None,
+                key: write.key,
+                action: write
+                    .value
+                    .map_or(Action::Delete, |value| Action::Put { value, expiry }),
+                condition: write.condition,
+            };
+            let written = self.apply_and_notify(namespace, vec![op], write.durability);
+            // The request has a single operation, so the error needs no index.
+            let written = written.await.map_err(|error| Error {
+                index: None,
+                ..error
+            })?;
+            Ok(Written {
+                version: written.versions[0].unwrap_or_default(),
+                durability: written.durability,
+            })
         })
     }
 

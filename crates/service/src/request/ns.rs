@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::http::NamespaceBody;
+use firn_replica::transport::BoxFuture;
 use firn_store::backend::{Consistency, is_system};
 use firn_store::error::{Error, Result};
 
@@ -18,20 +19,22 @@ impl Service {
     ///
     /// # Errors
     /// The server is shutting down, or the cluster has no leader.
-    pub async fn namespaces(&self) -> Result<Vec<NamespaceBody>> {
-        self.store()
-            .backend
-            .scan_barrier(Consistency::Linearizable)
-            .await?;
-        let service = self.clone();
-        let mut list = self
-            .store()
-            .blocking(move || Ok(service.namespaces_now(COUNT_TIMEOUT)))
-            .await?;
-        if self.store().is_sharded() {
-            Box::pin(self.shards().admin.add_sizes_of_shards(&mut list)).await?;
-        }
-        Ok(list)
+    pub fn namespaces(&self) -> BoxFuture<'_, Result<Vec<NamespaceBody>>> {
+        Box::pin(async move {
+            self.store()
+                .backend
+                .scan_barrier(Consistency::Linearizable)
+                .await?;
+            let service = self.clone();
+            let mut list = self
+                .store()
+                .blocking(move || Ok(service.namespaces_now(COUNT_TIMEOUT)))
+                .await?;
+            if self.store().is_sharded() {
+                self.shards().admin.add_sizes_of_shards(&mut list).await?;
+            }
+            Ok(list)
+        })
     }
 
     /// The namespaces of this node. Waits up to `timeout` for counts of their keys. Blocks.
@@ -57,17 +60,19 @@ impl Service {
     ///
     /// # Errors
     /// Namespace not found.
-    pub async fn namespace_info(&self, name: &str) -> Result<NamespaceBody> {
-        let found = self
-            .namespaces()
-            .await?
-            .into_iter()
-            .find(|ns| ns.name == name);
-        found.ok_or_else(|| {
-            Error::new(
-                Code::NamespaceNotFound,
-                format!("namespace {name:?} does not exist"),
-            )
+    pub fn namespace_info<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<NamespaceBody>> {
+        Box::pin(async move {
+            let found = self
+                .namespaces()
+                .await?
+                .into_iter()
+                .find(|ns| ns.name == name);
+            found.ok_or_else(|| {
+                Error::new(
+                    Code::NamespaceNotFound,
+                    format!("namespace {name:?} does not exist"),
+                )
+            })
         })
     }
 
@@ -75,41 +80,45 @@ impl Service {
     ///
     /// # Errors
     /// An invalid name, or a write failure.
-    pub async fn create_namespace(&self, name: &str) -> Result<bool> {
-        if name.is_empty() {
-            return Err(Error::invalid("a namespace name cannot be empty"));
-        }
-        // Control characters would corrupt listings and log lines.
-        if let Some((at, c)) = name.char_indices().find(|(_, c)| c.is_control()) {
-            let c = c.escape_unicode();
-            return Err(Error::invalid(format!(
-                "a namespace name cannot contain control characters: found {c} at offset {at}"
-            )));
-        }
-        self.caller().scope(name).need_admin()?;
-        self.inner.namespaces.create_in_store(name).await
+    pub fn create_namespace<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            if name.is_empty() {
+                return Err(Error::invalid("a namespace name cannot be empty"));
+            }
+            // Control characters would corrupt listings and log lines.
+            if let Some((at, c)) = name.char_indices().find(|(_, c)| c.is_control()) {
+                let c = c.escape_unicode();
+                return Err(Error::invalid(format!(
+                    "a namespace name cannot contain control characters: found {c} at offset {at}"
+                )));
+            }
+            self.caller().scope(name).need_admin()?;
+            self.inner.namespaces.create_in_store(name).await
+        })
     }
 
     /// Drops a namespace with everything in it. Durable on return.
     ///
     /// # Errors
     /// Namespace not found; the default one cannot be dropped.
-    pub async fn drop_namespace(&self, name: &str) -> Result<()> {
-        self.store().check_name(name)?;
-        self.caller().scope(name).need_admin()?;
-        self.require_command("flushdb")?;
-        if !self.store().is_sharded() {
-            match self
-                .store()
-                .backend
-                .drop_namespace(self.store().pool(), name)
-                .await
-            {
-                Err(error) if error.is_fenced() => {}
-                Ok(()) => return Box::pin(self.shards().catalog.publish()).await,
-                failed => return failed,
+    pub fn drop_namespace<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.store().check_name(name)?;
+            self.caller().scope(name).need_admin()?;
+            self.require_command("flushdb")?;
+            if !self.store().is_sharded() {
+                match self
+                    .store()
+                    .backend
+                    .drop_namespace(self.store().pool(), name)
+                    .await
+                {
+                    Err(error) if error.is_fenced() => {}
+                    Ok(()) => return self.shards().catalog.publish().await,
+                    failed => return failed,
+                }
             }
-        }
-        Box::pin(self.shards().catalog.drop_in_shards(name)).await
+            self.shards().catalog.drop_in_shards(name).await
+        })
     }
 }

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use firn_api::code::Code;
 use firn_engine::Condition;
 use firn_replica::tasks;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::DEFAULT_USER;
 use firn_store::access::credential::{self};
 use firn_store::access::user::{check_name, decode, encode};
@@ -31,33 +32,38 @@ use crate::service::{Core, Service};
 /// The format version that introduced users. An older build would ignore them and admit every client.
 const USERS_FORMAT_VERSION: u16 = 2;
 
+/// Computes the new state of a user or a role from its old one. `None` means that it does not exist.
+type Change<T> = Box<dyn FnMut(Option<T>) -> Result<Option<T>> + Send>;
+
 impl Service {
     /// All users and roles. They include the hashes of secrets, which front ends must omit.
     ///
     /// # Errors
     /// Permission denied, I/O; on a node of a cluster: no leader.
-    pub async fn users(&self) -> Result<UserSet> {
-        self.caller().require_global(Right::Admin)?;
-        let access = self.store().access();
-        if access.is_from_file() {
-            return Ok(access.directory().user_set.clone());
-        }
-        self.store()
-            .backend
-            .scan_barrier(Consistency::Linearizable)
-            .await?;
-        if self.store().is_sharded() {
-            self.shards().members.require_membership()?;
-        }
-        let core = Core::clone(self);
-        let stored = self
-            .store()
-            .blocking(move || Ok(core.store().stored_users()?.1));
-        let mut user_set = stored.await?;
-        if let Some(user) = access.configured().default_user() {
-            user_set.user.insert(DEFAULT_USER.into(), user);
-        }
-        Ok(user_set)
+    pub fn users(&self) -> BoxFuture<'_, Result<UserSet>> {
+        Box::pin(async move {
+            self.caller().require_global(Right::Admin)?;
+            let access = self.store().access();
+            if access.is_from_file() {
+                return Ok(access.directory().user_set.clone());
+            }
+            self.store()
+                .backend
+                .scan_barrier(Consistency::Linearizable)
+                .await?;
+            if self.store().is_sharded() {
+                self.shards().members.require_membership()?;
+            }
+            let core = Core::clone(self);
+            let stored = self
+                .store()
+                .blocking(move || Ok(core.store().stored_users()?.1));
+            let mut user_set = stored.await?;
+            if let Some(user) = access.configured().default_user() {
+                user_set.user.insert(DEFAULT_USER.into(), user);
+            }
+            Ok(user_set)
+        })
     }
 
     /// Creates, updates or deletes a user. `change` receives the current record. On return the change is durable and in
@@ -70,53 +76,63 @@ impl Service {
         name: &str,
         change: impl FnMut(Option<User>) -> Result<Option<User>> + Send + 'static,
     ) -> Result<bool> {
-        check_name(name).map_err(|reason| Error::invalid(format!("user {name:?}: {reason}")))?;
-        if name == ADMIN {
-            let detail = "the name admin is reserved for the file admin-secret in the data directory; choose \
-                          another name";
-            return Err(Error::invalid(detail));
-        }
-        if name == DEFAULT_USER
-            && self
-                .store()
-                .access()
-                .configured()
-                .default_password
-                .is_some()
-        {
-            self.caller().require_global(Right::Admin)?;
-            let detail = "the user default is defined by password_file or FIRN_REQUIREPASS; change the password \
-                          there and restart, or create a user with another name";
-            return Err(Error::new(Code::Unsupported, detail));
-        }
-        let mut change = change;
-        let service = self.clone();
-        let owned_name = name.to_owned();
-        let change = move |before: Option<User>, mut user_set: UserSet| {
-            let previous = before
-                .as_ref()
-                .map_or_else(Vec::new, |user| user.roles.clone());
-            let after = change(before)?;
-            match &after {
-                Some(user) => {
-                    let is_missing = |role: &&String| {
-                        !user_set.role.contains_key(*role) && !previous.contains(role)
-                    };
-                    if let Some(role) = user.roles.iter().find(is_missing) {
-                        let detail = format!("there is no role {role:?}; create it first");
-                        return Err(Error::invalid(detail));
-                    }
-                    user_set.user.insert(owned_name.clone(), user.clone());
-                }
-                None => drop(user_set.user.remove(&owned_name)),
+        self.change_user_boxed(name, Box::new(change)).await
+    }
+
+    fn change_user_boxed<'a>(
+        &'a self,
+        name: &'a str,
+        mut change: Change<User>,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            check_name(name)
+                .map_err(|reason| Error::invalid(format!("user {name:?}: {reason}")))?;
+            if name == ADMIN {
+                let detail = "the name admin is reserved for the file admin-secret in the data directory; choose \
+                              another name";
+                return Err(Error::invalid(detail));
             }
-            service.require_admin_in(&user_set)?;
-            Ok(after)
-        };
-        let owned_name = name.to_owned();
-        let markers = move |user: &User| credential::keys_of(&owned_name, user);
-        self.change_record(&format!("{USER}{name}"), markers, change)
-            .await
+            if name == DEFAULT_USER
+                && self
+                    .store()
+                    .access()
+                    .configured()
+                    .default_password
+                    .is_some()
+            {
+                self.caller().require_global(Right::Admin)?;
+                let detail = "the user default is defined by password_file or FIRN_REQUIREPASS; change the password \
+                              there and restart, or create a user with another name";
+                return Err(Error::new(Code::Unsupported, detail));
+            }
+            let service = self.clone();
+            let owned_name = name.to_owned();
+            let change = move |before: Option<User>, mut user_set: UserSet| {
+                let previous = before
+                    .as_ref()
+                    .map_or_else(Vec::new, |user| user.roles.clone());
+                let after = change(before)?;
+                match &after {
+                    Some(user) => {
+                        let is_missing = |role: &&String| {
+                            !user_set.role.contains_key(*role) && !previous.contains(role)
+                        };
+                        if let Some(role) = user.roles.iter().find(is_missing) {
+                            let detail = format!("there is no role {role:?}; create it first");
+                            return Err(Error::invalid(detail));
+                        }
+                        user_set.user.insert(owned_name.clone(), user.clone());
+                    }
+                    None => drop(user_set.user.remove(&owned_name)),
+                }
+                service.require_admin_in(&user_set)?;
+                Ok(after)
+            };
+            let owned_name = name.to_owned();
+            let markers = move |user: &User| credential::keys_of(&owned_name, user);
+            self.change_record(&format!("{USER}{name}"), markers, change)
+                .await
+        })
     }
 
     /// Creates, updates or deletes a role.
@@ -128,21 +144,31 @@ impl Service {
         name: &str,
         change: impl FnMut(Option<Role>) -> Result<Option<Role>> + Send + 'static,
     ) -> Result<bool> {
-        check_name(name).map_err(|reason| Error::invalid(format!("role {name:?}: {reason}")))?;
-        let mut change = change;
-        let service = self.clone();
-        let owned_name = name.to_owned();
-        let change = move |before, mut user_set: UserSet| {
-            let after = change(before)?;
-            match &after {
-                Some(role) => drop(user_set.role.insert(owned_name.clone(), role.clone())),
-                None => drop(user_set.role.remove(&owned_name)),
-            }
-            service.require_admin_in(&user_set)?;
-            Ok(after)
-        };
-        self.change_record(&format!("{ROLE}{name}"), |_| BTreeSet::new(), change)
-            .await
+        self.change_role_boxed(name, Box::new(change)).await
+    }
+
+    fn change_role_boxed<'a>(
+        &'a self,
+        name: &'a str,
+        mut change: Change<Role>,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            check_name(name)
+                .map_err(|reason| Error::invalid(format!("role {name:?}: {reason}")))?;
+            let service = self.clone();
+            let owned_name = name.to_owned();
+            let change = move |before, mut user_set: UserSet| {
+                let after = change(before)?;
+                match &after {
+                    Some(role) => drop(user_set.role.insert(owned_name.clone(), role.clone())),
+                    None => drop(user_set.role.remove(&owned_name)),
+                }
+                service.require_admin_in(&user_set)?;
+                Ok(after)
+            };
+            self.change_record(&format!("{ROLE}{name}"), |_| BTreeSet::new(), change)
+                .await
+        })
     }
 
     /// Rejects a set of users in which none could manage users.

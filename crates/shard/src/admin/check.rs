@@ -12,6 +12,7 @@ use firn_api::shards::ShardCheck;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, Span, SpanMap};
 use firn_replica::tasks::join_all;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::Caller;
 use firn_store::error::Result;
 use tokio::time::sleep;
@@ -165,64 +166,68 @@ impl Admin {
     ///
     /// # Errors
     /// Permission denied; the store is not sharded; shard 0 is unavailable.
-    pub async fn check_shards(&self, caller: &Caller) -> Result<ShardCheck> {
-        self.members.begin_shard_admin(caller).await?;
-        let (oldest, _) = self.catalog.current().await?;
-        let mut check = ShardCheck::default();
-        let mut earlier = None;
-        let mut problems = BTreeSet::new();
-        let mut down = BTreeSet::new();
-        for _ in 0..ROUNDS {
-            // A shard may be added, and get ranges, between two rounds.
-            let (_, all) = self.catalog.current().await?;
-            let ask = async |shard| {
-                self.catalog.copy_to(shard, Some(oldest)).await.ok();
-                (shard, self.rpc.call_shard(shard, &CheckCall {}).await)
-            };
-            let asked = serving(&all).filter(|shard| !down.contains(shard));
-            let answers = join_all(asked.map(ask)).await;
-            let mut round = Round::new();
-            for (shard, answer) in answers {
-                match answer {
-                    Ok(inventory) => drop(round.insert(shard, inventory)),
-                    Err(error) => {
-                        down.insert(shard);
-                        problems.insert(format!("shard {shard} was not checked: {}", error.detail));
+    pub fn check_shards<'a>(&'a self, caller: &'a Caller) -> BoxFuture<'a, Result<ShardCheck>> {
+        Box::pin(async move {
+            self.members.begin_shard_admin(caller).await?;
+            let (oldest, _) = self.catalog.current().await?;
+            let mut check = ShardCheck::default();
+            let mut earlier = None;
+            let mut problems = BTreeSet::new();
+            let mut down = BTreeSet::new();
+            for _ in 0..ROUNDS {
+                // A shard may be added, and get ranges, between two rounds.
+                let (_, all) = self.catalog.current().await?;
+                let ask = async |shard| {
+                    self.catalog.copy_to(shard, Some(oldest)).await.ok();
+                    (shard, self.rpc.call_shard(shard, &CheckCall {}).await)
+                };
+                let asked = serving(&all).filter(|shard| !down.contains(shard));
+                let answers = join_all(asked.map(ask)).await;
+                let mut round = Round::new();
+                for (shard, answer) in answers {
+                    match answer {
+                        Ok(inventory) => drop(round.insert(shard, inventory)),
+                        Err(error) => {
+                            down.insert(shard);
+                            problems
+                                .insert(format!("shard {shard} was not checked: {}", error.detail));
+                        }
                     }
                 }
+                check.shards = round.len() as u64;
+                check.ranges = 0;
+                let lost = all.iter().filter(|info| info.is_lost);
+                let lost: Vec<ShardId> = lost.map(|info| info.shard).collect();
+                for (shard, inventory) in &round {
+                    check.ranges +=
+                        inventory.owned.values().flat_map(SpanMap::spans).count() as u64;
+                    problems.extend(problems_of(*shard, inventory, &lost));
+                }
+                let mut findings = Findings::of(&round, down.is_empty(), oldest);
+                if let Some(earlier) = &earlier {
+                    findings.confirm(earlier);
+                }
+                if findings == Findings::default() {
+                    earlier = None;
+                    break;
+                }
+                earlier = Some(findings);
+                sleep(ROUND_PAUSE).await;
             }
-            check.shards = round.len() as u64;
-            check.ranges = 0;
-            let lost = all.iter().filter(|info| info.is_lost);
-            let lost: Vec<ShardId> = lost.map(|info| info.shard).collect();
-            for (shard, inventory) in &round {
-                check.ranges += inventory.owned.values().flat_map(SpanMap::spans).count() as u64;
-                problems.extend(problems_of(*shard, inventory, &lost));
+            check.problems.extend(problems);
+            check
+                .problems
+                .extend(self.agreement.shard_setting_differences().await?);
+            check
+                .problems
+                .extend(self.agreement.shard_time_differences().await?);
+            earlier.unwrap_or_default().describe(&mut check.problems);
+            if check.problems.len() > MAX_PROBLEMS {
+                let more = check.problems.split_off(MAX_PROBLEMS).len();
+                check.problems.push(format!("and {more} more problems"));
             }
-            let mut findings = Findings::of(&round, down.is_empty(), oldest);
-            if let Some(earlier) = &earlier {
-                findings.confirm(earlier);
-            }
-            if findings == Findings::default() {
-                earlier = None;
-                break;
-            }
-            earlier = Some(findings);
-            sleep(ROUND_PAUSE).await;
-        }
-        check.problems.extend(problems);
-        check
-            .problems
-            .extend(self.agreement.shard_setting_differences().await?);
-        check
-            .problems
-            .extend(self.agreement.shard_time_differences().await?);
-        earlier.unwrap_or_default().describe(&mut check.problems);
-        if check.problems.len() > MAX_PROBLEMS {
-            let more = check.problems.split_off(MAX_PROBLEMS).len();
-            check.problems.push(format!("and {more} more problems"));
-        }
-        Ok(check)
+            Ok(check)
+        })
     }
 }
 

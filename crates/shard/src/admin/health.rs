@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_replica::shard::ShardId;
+use firn_replica::transport::BoxFuture;
 use firn_store::error::Result;
 use tokio::time::timeout;
 
@@ -42,9 +43,11 @@ impl Admin {
     }
 
     /// The report of a shard's leader. `None` if it does not answer in time, or runs an earlier release.
-    pub async fn health_report(&self, shard: ShardId) -> Option<Bytes> {
-        let answer = timeout(ASK_TIMEOUT, self.rpc.call_shard(shard, &HealthCall {})).await;
-        answer.ok()?.ok()
+    pub fn health_report(&self, shard: ShardId) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let answer = timeout(ASK_TIMEOUT, self.rpc.call_shard(shard, &HealthCall {})).await;
+            answer.ok()?.ok()
+        })
     }
 
     /// The shards that should serve clients, but do not answer this node, have no leader or are suspended. This node's

@@ -15,6 +15,7 @@ use firn_replica::shard::rows::CATALOG_NAMESPACE;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{Causes, Identity, NamespaceKind, ShardId, Step};
 use firn_replica::tasks::join_all;
+use firn_replica::transport::BoxFuture;
 use firn_replica::wire::Wire;
 use firn_replica::{Error as ReplicaError, Outcome};
 use firn_store::access::{Caller, Right, USERS};
@@ -106,10 +107,12 @@ impl Admin {
     }
 
     /// Serves a follower's [`UPGRADE_FOR_SHARDS`]. The answer is that byte and the result.
-    pub async fn answer_upgrade(&self) -> Vec<u8> {
-        let mut answer = vec![UPGRADE_FOR_SHARDS];
-        self.upgrade_as_leader().await.put(&mut answer);
-        answer
+    pub fn answer_upgrade(&self) -> BoxFuture<'_, Vec<u8>> {
+        Box::pin(async move {
+            let mut answer = vec![UPGRADE_FOR_SHARDS];
+            self.upgrade_as_leader().await.put(&mut answer);
+            answer
+        })
     }
 
     /// The version at which this cluster has no keys and no functions.
@@ -150,26 +153,30 @@ impl Admin {
     ///
     /// # Errors
     /// The server is standalone; the cluster has data and is no shard; there is no leader.
-    pub async fn shard_candidate(self: &Arc<Self>) -> Result<Candidate> {
-        self.require_cluster()?;
-        self.store.read_barrier(false, None).await?;
-        let mut candidate = Candidate::default();
-        let identity = self.members.shard_identity();
-        match identity {
-            Some(identity) if self.store.is_retired() => return Err(was_removed(identity.shard)),
-            Some(_) => {}
-            None if self.members.shard_state().is_ok() => {
-                return Err(Error::invalid(
-                    "the cluster was shard 0 of a store, and can only become that again; add a new cluster",
-                ));
+    pub fn shard_candidate(self: &Arc<Self>) -> BoxFuture<'_, Result<Candidate>> {
+        Box::pin(async move {
+            self.require_cluster()?;
+            self.store.read_barrier(false, None).await?;
+            let mut candidate = Candidate::default();
+            let identity = self.members.shard_identity();
+            match identity {
+                Some(identity) if self.store.is_retired() => {
+                    return Err(was_removed(identity.shard));
+                }
+                Some(_) => {}
+                None if self.members.shard_state().is_ok() => {
+                    return Err(Error::invalid(
+                        "the cluster was shard 0 of a store, and can only become that again; add a new cluster",
+                    ));
+                }
+                None => drop(self.version_without_data().await?),
             }
-            None => drop(self.version_without_data().await?),
-        }
-        candidate.members = self.catalog.own_members()?.iter().map(node_body).collect();
-        candidate.store = identity.map(|identity| store_name(identity.store));
-        candidate.shard = identity.map(|identity| identity.shard);
-        candidate.format_version = Some(self.store.engine().format_level());
-        Ok(candidate)
+            candidate.members = self.catalog.own_members()?.iter().map(node_body).collect();
+            candidate.store = identity.map(|identity| store_name(identity.store));
+            candidate.shard = identity.map(|identity| identity.shard);
+            candidate.format_version = Some(self.store.engine().format_level());
+            Ok(candidate)
+        })
     }
 
     /// The third step of `add`, on the new cluster: makes it a shard. If it is that shard already, it learns the
@@ -177,35 +184,36 @@ impl Admin {
     ///
     /// # Errors
     /// The cluster has data, or is another shard; the invitation is malformed; there is no leader.
-    pub async fn join_store(self: &Arc<Self>, invitation: Invitation) -> Result<()> {
-        self.require_cluster()?;
-        let (identity, shards) = parse_invitation(&invitation)?;
-        let deadline = self.store.clock().monotonic() + self.members.request_timeout();
-        loop {
-            self.store.read_barrier(false, None).await?;
-            match self.members.shard_identity() {
-                Some(own) if own == identity => return self.learn_addresses(&shards).await,
-                Some(own) if own.store != identity.store => {
-                    return Err(of_another_store(&store_name(own.store)));
+    pub fn join_store(self: &Arc<Self>, invitation: Invitation) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.require_cluster()?;
+            let (identity, shards) = parse_invitation(&invitation)?;
+            let deadline = self.store.clock().monotonic() + self.members.request_timeout();
+            loop {
+                self.store.read_barrier(false, None).await?;
+                match self.members.shard_identity() {
+                    Some(own) if own == identity => return self.learn_addresses(&shards).await,
+                    Some(own) if own.store != identity.store => {
+                        return Err(of_another_store(&store_name(own.store)));
+                    }
+                    Some(Identity { shard, .. }) => {
+                        let detail = format!("the cluster is already shard {shard} of this store");
+                        return Err(Error::invalid(detail));
+                    }
+                    None if identity.shard == CATALOG_SHARD => {
+                        return Err(Error::invalid("a cluster cannot join a store as shard 0"));
+                    }
+                    None => {}
                 }
-                Some(Identity { shard, .. }) => {
-                    let detail = format!("the cluster is already shard {shard} of this store");
-                    return Err(Error::invalid(detail));
+                if self.try_join(identity, &shards).await? {
+                    return Ok(());
                 }
-                None if identity.shard == CATALOG_SHARD => {
-                    return Err(Error::invalid("a cluster cannot join a store as shard 0"));
+                if self.store.clock().monotonic() >= deadline {
+                    let detail = "the new cluster keeps taking writes; stop its clients, and repeat the command";
+                    return Err(Error::overloaded(detail, RETRY_LATER_MS));
                 }
-                None => {}
             }
-            if self.try_join(identity, &shards).await? {
-                return Ok(());
-            }
-            if self.store.clock().monotonic() >= deadline {
-                let detail =
-                    "the new cluster keeps taking writes; stop its clients, and repeat the command";
-                return Err(Error::overloaded(detail, RETRY_LATER_MS));
-            }
-        }
+        })
     }
 
     /// Returns `false` if another write came first.
@@ -331,184 +339,202 @@ impl Admin {
     ///
     /// # Errors
     /// Permission denied; the server is standalone; a member is down or runs an older build; there is no leader.
-    pub async fn enable_shards(&self, caller: &Caller) -> Result<ShardStatus> {
-        caller.require_global(Right::Admin)?;
-        self.require_cluster()?;
-        self.store.read_barrier(false, None).await?;
-        if !self.store.is_sharded() {
-            self.upgrade_for_shards().await?;
-            self.store
-                .ensure_system_namespace(CATALOG_NAMESPACE)
-                .await?;
-            let mut part = Part::default();
-            let first = ShardInfo {
-                shard: CATALOG_SHARD,
-                phase: Phase::Active,
-                cluster: String::new(),
-                members: self.catalog.own_members()?,
-                is_lost: false,
-            };
-            put_shard(&mut part, &first);
-            // From a time when the store was sharded before.
-            add_edit(&mut part, CATALOG_NAMESPACE, BALANCE.as_bytes(), None);
-            let store = self.store.random();
-            let mut batch = self.router.batch_of(&part).await?;
-            // The step is refused only if the cluster has become a shard in the meantime.
-            self.committer
-                .propose_step(&Step::Enable { store }, &Causes::new(), &mut batch)
-                .await?;
-            tracing::warn!(target: "audit", by = caller.name(), "enabled shards");
-            return self.shard_status(caller).await.map_err(Error::after_commit);
-        }
-        self.shard_status(caller).await
+    pub fn enable_shards<'a>(&'a self, caller: &'a Caller) -> BoxFuture<'a, Result<ShardStatus>> {
+        Box::pin(async move {
+            caller.require_global(Right::Admin)?;
+            self.require_cluster()?;
+            self.store.read_barrier(false, None).await?;
+            if !self.store.is_sharded() {
+                self.upgrade_for_shards().await?;
+                self.store
+                    .ensure_system_namespace(CATALOG_NAMESPACE)
+                    .await?;
+                let mut part = Part::default();
+                let first = ShardInfo {
+                    shard: CATALOG_SHARD,
+                    phase: Phase::Active,
+                    cluster: String::new(),
+                    members: self.catalog.own_members()?,
+                    is_lost: false,
+                };
+                put_shard(&mut part, &first);
+                // From a time when the store was sharded before.
+                add_edit(&mut part, CATALOG_NAMESPACE, BALANCE.as_bytes(), None);
+                let store = self.store.random();
+                let mut batch = self.router.batch_of(&part).await?;
+                // The step is refused only if the cluster has become a shard in the meantime.
+                self.committer
+                    .propose_step(&Step::Enable { store }, &Causes::new(), &mut batch)
+                    .await?;
+                tracing::warn!(target: "audit", by = caller.name(), "enabled shards");
+                return self.shard_status(caller).await.map_err(Error::after_commit);
+            }
+            self.shard_status(caller).await
+        })
     }
 
     /// Makes a store that has only shard 0 an ordinary cluster again. Does nothing if it already is one again.
     ///
     /// # Errors
     /// Permission denied; the store never was sharded, has other shards or needs a repair; there is no leader.
-    pub async fn disable_shards(&self, caller: &Caller) -> Result<()> {
-        caller.require_global(Right::Admin)?;
-        let deadline = self.store.clock().monotonic() + self.members.request_timeout();
-        loop {
-            self.store.read_barrier(false, None).await?;
-            let state = self.members.shard_state()?;
-            if state.is_disabled {
-                return Ok(());
+    pub fn disable_shards<'a>(&'a self, caller: &'a Caller) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            caller.require_global(Right::Admin)?;
+            let deadline = self.store.clock().monotonic() + self.members.request_timeout();
+            loop {
+                self.store.read_barrier(false, None).await?;
+                let state = self.members.shard_state()?;
+                if state.is_disabled {
+                    return Ok(());
+                }
+                self.members.require_membership()?;
+                let mut others = self.members.other_shards()?;
+                others.push(state.identity.shard);
+                if let Some(shard) = others.into_iter().find(|shard| *shard != CATALOG_SHARD) {
+                    return Err(Error::invalid(format!(
+                        "the store still has shard {shard}, and sharding ends only when shard 0 is the last; run `firn \
+                         shards drain {shard} --wait` and `firn shards remove {shard}` first"
+                    )));
+                }
+                let catalog_version = state.catalog.number;
+                let outcome = self
+                    .committer
+                    .step(CATALOG_SHARD, Step::Disable { catalog_version });
+                if let Outcome::Written { .. } = outcome.await? {
+                    tracing::warn!(target: "audit", by = caller.name(), "disabled shards");
+                    return Ok(());
+                }
+                if self.store.clock().monotonic() >= deadline {
+                    return Err(Error::invalid(
+                        "shard 0 does not own all keys, or a move or a write over several shards holds some; run `firn \
+                         shards check --repair`, and repeat the command",
+                    ));
+                }
+                sleep(RETRY_PAUSE).await;
             }
-            self.members.require_membership()?;
-            let mut others = self.members.other_shards()?;
-            others.push(state.identity.shard);
-            if let Some(shard) = others.into_iter().find(|shard| *shard != CATALOG_SHARD) {
-                return Err(Error::invalid(format!(
-                    "the store still has shard {shard}, and sharding ends only when shard 0 is the last; run `firn \
-                     shards drain {shard} --wait` and `firn shards remove {shard}` first"
-                )));
-            }
-            let catalog_version = state.catalog.number;
-            let outcome = self
-                .committer
-                .step(CATALOG_SHARD, Step::Disable { catalog_version });
-            if let Outcome::Written { .. } = outcome.await? {
-                tracing::warn!(target: "audit", by = caller.name(), "disabled shards");
-                return Ok(());
-            }
-            if self.store.clock().monotonic() >= deadline {
-                return Err(Error::invalid(
-                    "shard 0 does not own all keys, or a move or a write over several shards holds some; run `firn \
-                     shards check --repair`, and repeat the command",
-                ));
-            }
-            sleep(RETRY_PAUSE).await;
-        }
+        })
     }
 
     /// The second step of `add`: reserves a number for a cluster, or stores the addresses of a known shard.
     ///
     /// # Errors
     /// Permission denied; the candidate cannot be added; the store has 32 shards; shard 0 is unavailable.
-    pub async fn invite_shard(&self, caller: &Caller, candidate: Candidate) -> Result<Invitation> {
-        let own = self.members.begin_shard_admin(caller).await?;
-        let store = store_name(own.store);
-        let cluster = candidate.cluster.clone();
-        let members = members_of(&candidate.members);
-        let is_addressed = !members.is_empty() && members.iter().all(|m| !m.address.is_empty());
-        if cluster.is_empty() || !is_addressed {
-            let detail = "the candidate lacks its cluster's ID or addresses; use `firn shards add`";
-            return Err(Error::invalid(detail));
-        }
-        let own_version = self.store.engine().format_level();
-        let newer_version = candidate.format_version.filter(|it| *it > own_version);
-        if let Some(version) = newer_version.filter(|_| candidate.shard.is_none()) {
-            return Err(Error::invalid(format!(
-                "the new cluster has format version {version} and the store has {own_version}, but all shards need \
-                 the same: run `firn cluster upgrade` on the store first, once you will not roll it back"
-            )));
-        }
-        let call = match (candidate.store, candidate.shard) {
-            (None, None) => MemberCall::Reserve { cluster, members },
-            (Some(other), _) if other != store => return Err(of_another_store(&other)),
-            (Some(_), Some(CATALOG_SHARD)) if own.shard == CATALOG_SHARD => {
-                return Err(Error::invalid(
-                    "that node belongs to shard 0 of this store; name a node of the new cluster",
-                ));
+    pub fn invite_shard<'a>(
+        &'a self,
+        caller: &'a Caller,
+        candidate: Candidate,
+    ) -> BoxFuture<'a, Result<Invitation>> {
+        Box::pin(async move {
+            let own = self.members.begin_shard_admin(caller).await?;
+            let store = store_name(own.store);
+            let cluster = candidate.cluster.clone();
+            let members = members_of(&candidate.members);
+            let is_addressed = !members.is_empty() && members.iter().all(|m| !m.address.is_empty());
+            if cluster.is_empty() || !is_addressed {
+                let detail =
+                    "the candidate lacks its cluster's ID or addresses; use `firn shards add`";
+                return Err(Error::invalid(detail));
             }
-            (Some(_), Some(CATALOG_SHARD)) => {
-                let update = |info: &mut ShardInfo| info.members.clone_from(&members);
-                self.catalog.update_shard(CATALOG_SHARD, update).await?;
-                MemberCall::Report {
-                    shard: own.shard,
-                    cluster: None,
-                    members: self.catalog.own_members()?,
+            let own_version = self.store.engine().format_level();
+            let newer_version = candidate.format_version.filter(|it| *it > own_version);
+            if let Some(version) = newer_version.filter(|_| candidate.shard.is_none()) {
+                return Err(Error::invalid(format!(
+                    "the new cluster has format version {version} and the store has {own_version}, but all shards need \
+                     the same: run `firn cluster upgrade` on the store first, once you will not roll it back"
+                )));
+            }
+            let call = match (candidate.store, candidate.shard) {
+                (None, None) => MemberCall::Reserve { cluster, members },
+                (Some(other), _) if other != store => return Err(of_another_store(&other)),
+                (Some(_), Some(CATALOG_SHARD)) if own.shard == CATALOG_SHARD => {
+                    return Err(Error::invalid(
+                        "that node belongs to shard 0 of this store; name a node of the new cluster",
+                    ));
                 }
+                (Some(_), Some(CATALOG_SHARD)) => {
+                    let update = |info: &mut ShardInfo| info.members.clone_from(&members);
+                    self.catalog.update_shard(CATALOG_SHARD, update).await?;
+                    MemberCall::Report {
+                        shard: own.shard,
+                        cluster: None,
+                        members: self.catalog.own_members()?,
+                    }
+                }
+                (Some(_), Some(shard)) => MemberCall::Report {
+                    shard,
+                    cluster: Some(cluster),
+                    members,
+                },
+                _ => {
+                    return Err(Error::invalid(
+                        "the candidate needs both a store and a shard",
+                    ));
+                }
+            };
+            let info = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
+            if info.phase == Phase::Removed {
+                return Err(was_removed(info.shard));
             }
-            (Some(_), Some(shard)) => MemberCall::Report {
-                shard,
-                cluster: Some(cluster),
-                members,
-            },
-            _ => {
-                return Err(Error::invalid(
-                    "the candidate needs both a store and a shard",
-                ));
+            let (_, mut all) = self.catalog.current().await?;
+            all.retain(|info| info.phase != Phase::Removed);
+            // After a restore, shard 0's leader may not have stored its addresses yet.
+            let local = match own.shard {
+                CATALOG_SHARD => self.catalog.own_members()?,
+                _ => self
+                    .members
+                    .shard_info(CATALOG_SHARD)?
+                    .map_or_else(Vec::new, |info| info.members),
+            };
+            if let Some(first) = all.first_mut() {
+                first.members = local;
             }
-        };
-        let info = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
-        if info.phase == Phase::Removed {
-            return Err(was_removed(info.shard));
-        }
-        let (_, mut all) = self.catalog.current().await?;
-        all.retain(|info| info.phase != Phase::Removed);
-        // After a restore, shard 0's leader may not have stored its addresses yet.
-        let local = match own.shard {
-            CATALOG_SHARD => self.catalog.own_members()?,
-            _ => self
-                .members
-                .shard_info(CATALOG_SHARD)?
-                .map_or_else(Vec::new, |info| info.members),
-        };
-        if let Some(first) = all.first_mut() {
-            first.members = local;
-        }
-        let mut invitation = Invitation::default();
-        invitation.store = store;
-        invitation.cluster = candidate.cluster;
-        invitation.shard = candidate.shard.unwrap_or(info.shard);
-        invitation.shards = all.iter().map(summary_of).collect();
-        Ok(invitation)
+            let mut invitation = Invitation::default();
+            invitation.store = store;
+            invitation.cluster = candidate.cluster;
+            invitation.shard = candidate.shard.unwrap_or(info.shard);
+            invitation.shards = all.iter().map(summary_of).collect();
+            Ok(invitation)
+        })
     }
 
     /// The last step of `add`: waits until the shard has the catalog and is active.
     ///
     /// # Errors
     /// Permission denied; there is no such shard; it or shard 0 is unavailable.
-    pub async fn activate_shard(&self, caller: &Caller, shard: ShardId) -> Result<ShardStatus> {
-        self.members.begin_shard_admin(caller).await?;
-        self.catalog.catch_up().await?;
-        match self.members.shard_info(shard)?.map(|info| info.phase) {
-            None => return Err(no_such_shard(shard)),
-            Some(Phase::Removed) => return Err(was_removed(shard)),
-            Some(_) => {}
-        }
-        let deadline = self.store.clock().monotonic() + FIRST_COPY_TIMEOUT;
-        while let Err(error) = self.catalog.copy_to(shard, None).await {
-            let is_late = self.store.clock().monotonic() >= deadline || self.store.is_draining();
-            if error.code != Code::NoLeader || is_late {
-                let advice = "check that the shards reach each other's peer addresses, and repeat the command";
-                let detail = format!("{}; {advice}", error.detail);
-                return Err(Error { detail, ..error });
+    pub fn activate_shard<'a>(
+        &'a self,
+        caller: &'a Caller,
+        shard: ShardId,
+    ) -> BoxFuture<'a, Result<ShardStatus>> {
+        Box::pin(async move {
+            self.members.begin_shard_admin(caller).await?;
+            self.catalog.catch_up().await?;
+            match self.members.shard_info(shard)?.map(|info| info.phase) {
+                None => return Err(no_such_shard(shard)),
+                Some(Phase::Removed) => return Err(was_removed(shard)),
+                Some(_) => {}
             }
-            sleep(RETRY_PAUSE).await;
-        }
-        let call = MemberCall::Activate { shard };
-        let info = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
-        if info.phase == Phase::Removed {
-            return Err(was_removed(shard));
-        }
-        tracing::warn!(target: "audit", by = caller.name(), "added shard {shard}");
-        self.announce_shard(caller, &info)
-            .await
-            .map_err(Error::after_commit)
+            let deadline = self.store.clock().monotonic() + FIRST_COPY_TIMEOUT;
+            while let Err(error) = self.catalog.copy_to(shard, None).await {
+                let is_late =
+                    self.store.clock().monotonic() >= deadline || self.store.is_draining();
+                if error.code != Code::NoLeader || is_late {
+                    let advice = "check that the shards reach each other's peer addresses, and repeat the command";
+                    let detail = format!("{}; {advice}", error.detail);
+                    return Err(Error { detail, ..error });
+                }
+                sleep(RETRY_PAUSE).await;
+            }
+            let call = MemberCall::Activate { shard };
+            let info = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
+            if info.phase == Phase::Removed {
+                return Err(was_removed(shard));
+            }
+            tracing::warn!(target: "audit", by = caller.name(), "added shard {shard}");
+            self.announce_shard(caller, &info)
+                .await
+                .map_err(Error::after_commit)
+        })
     }
 
     /// Tells all shards that this one has become active.
@@ -524,29 +550,35 @@ impl Admin {
     ///
     /// # Errors
     /// Permission denied; the shard is shard 0, owns ranges or is the target of a job; it or shard 0 is unavailable.
-    pub async fn remove_shard(&self, caller: &Caller, shard: ShardId) -> Result<ShardStatus> {
-        self.members.begin_shard_admin(caller).await?;
-        let deadline = self.store.clock().monotonic() + REMOVAL_TIMEOUT;
-        let call = MemberCall::Remove { shard };
-        let mut info = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
-        while info.phase != Phase::Removed {
-            if self.store.clock().monotonic() >= deadline || self.store.is_draining() {
-                let detail = format!(
-                    "shard {shard} still takes part in a transaction or a move; stop sending requests to its nodes. \
-                     It is removed as soon as those have ended, which `firn shards status` shows"
-                );
-                return Err(Error::new(Code::OutcomeUnknown, detail));
+    pub fn remove_shard<'a>(
+        &'a self,
+        caller: &'a Caller,
+        shard: ShardId,
+    ) -> BoxFuture<'a, Result<ShardStatus>> {
+        Box::pin(async move {
+            self.members.begin_shard_admin(caller).await?;
+            let deadline = self.store.clock().monotonic() + REMOVAL_TIMEOUT;
+            let call = MemberCall::Remove { shard };
+            let mut info = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
+            while info.phase != Phase::Removed {
+                if self.store.clock().monotonic() >= deadline || self.store.is_draining() {
+                    let detail = format!(
+                        "shard {shard} still takes part in a transaction or a move; stop sending requests to its nodes. \
+                         It is removed as soon as those have ended, which `firn shards status` shows"
+                    );
+                    return Err(Error::new(Code::OutcomeUnknown, detail));
+                }
+                sleep(RETRY_PAUSE).await;
+                let repeated = self.rpc.call_shard(CATALOG_SHARD, &call).await;
+                info = repeated.map_err(Error::after_commit)?;
             }
-            sleep(RETRY_PAUSE).await;
-            let repeated = self.rpc.call_shard(CATALOG_SHARD, &call).await;
-            info = repeated.map_err(Error::after_commit)?;
-        }
-        tracing::warn!(target: "audit", by = caller.name(), "removed shard {shard}");
-        let status = async {
-            self.copy_to_reachable().await?;
-            let (_, all) = self.catalog.current().await?;
-            self.status_of(&all).await
-        };
-        status.await.map_err(Error::after_commit)
+            tracing::warn!(target: "audit", by = caller.name(), "removed shard {shard}");
+            let status = async {
+                self.copy_to_reachable().await?;
+                let (_, all) = self.catalog.current().await?;
+                self.status_of(&all).await
+            };
+            status.await.map_err(Error::after_commit)
+        })
     }
 }

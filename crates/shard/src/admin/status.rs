@@ -10,6 +10,7 @@ use firn_api::text::percent_encode;
 use firn_redis::state::keyspace::MAX_WAIT;
 use firn_replica::shard::ShardId;
 use firn_replica::tasks::join_all;
+use firn_replica::transport::BoxFuture;
 use firn_replica::{NodeId, wire_struct};
 use firn_store::access::Caller;
 use firn_store::backend::{find_namespace, is_system};
@@ -266,36 +267,41 @@ impl Admin {
 
     /// Adds the sizes in the other shards to those in this one. The estimates leave out a shard that does not answer,
     /// so that namespaces can be listed while it is down.
-    pub async fn add_sizes_of_shards(&self, list: &mut [NamespaceBody]) -> Result<()> {
-        self.members.require_membership()?;
-        let own = self.members.shard_state()?.identity.shard;
-        let all = self.members.shard_list()?;
-        let ask = async |shard| {
-            let tries = async {
-                let members = all.iter().filter(|info| info.shard == shard);
-                for _ in members.flat_map(|info| &info.members) {
-                    let call = StatusCall { with_ranges: false };
-                    if let Ok((_, report)) = self.rpc.try_shard(shard, &call).await {
-                        return Some(report);
+    pub fn add_sizes_of_shards<'a>(
+        &'a self,
+        list: &'a mut [NamespaceBody],
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.members.require_membership()?;
+            let own = self.members.shard_state()?.identity.shard;
+            let all = self.members.shard_list()?;
+            let ask = async |shard| {
+                let tries = async {
+                    let members = all.iter().filter(|info| info.shard == shard);
+                    for _ in members.flat_map(|info| &info.members) {
+                        let call = StatusCall { with_ranges: false };
+                        if let Ok((_, report)) = self.rpc.try_shard(shard, &call).await {
+                            return Some(report);
+                        }
+                    }
+                    None
+                };
+                timeout(self.members.request_timeout() / 2, tries)
+                    .await
+                    .ok()?
+            };
+            let others = serving(&all).filter(|shard| *shard != own);
+            for report in join_all(others.map(ask)).await.into_iter().flatten() {
+                for body in list.iter_mut() {
+                    if let Some(size) = report.sizes.get(&body.name) {
+                        body.approximate_keys += size.keys;
+                        body.disk_bytes += size.disk_bytes;
+                        body.memtable_bytes += size.memtable_bytes;
                     }
                 }
-                None
-            };
-            timeout(self.members.request_timeout() / 2, tries)
-                .await
-                .ok()?
-        };
-        let others = serving(&all).filter(|shard| *shard != own);
-        for report in join_all(others.map(ask)).await.into_iter().flatten() {
-            for body in list.iter_mut() {
-                if let Some(size) = report.sizes.get(&body.name) {
-                    body.approximate_keys += size.keys;
-                    body.disk_bytes += size.disk_bytes;
-                    body.memtable_bytes += size.memtable_bytes;
-                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// The shards of the store with their ranges and sizes, and the move jobs. A shard that is down is listed with the
@@ -303,44 +309,54 @@ impl Admin {
     ///
     /// # Errors
     /// Permission denied; the store is not sharded.
-    pub async fn shard_status(&self, caller: &Caller) -> Result<ShardStatus> {
-        self.members.begin_shard_admin(caller).await?;
-        // Without a leader, this node's list of shards is still of use.
-        if self.members.shard_node()?.leader_id().is_some()
-            && let Err(error) = self.store.read_barrier(false, None).await
-            && error.code != Code::NoLeader
-        {
-            return Err(error);
-        }
-        self.status_of(&self.members.shard_list()?).await
+    pub fn shard_status<'a>(&'a self, caller: &'a Caller) -> BoxFuture<'a, Result<ShardStatus>> {
+        Box::pin(async move {
+            self.members.begin_shard_admin(caller).await?;
+            // Without a leader, this node's list of shards is still of use.
+            if self.members.shard_node()?.leader_id().is_some()
+                && let Err(error) = self.store.read_barrier(false, None).await
+                && error.code != Code::NoLeader
+            {
+                return Err(error);
+            }
+            self.status_of(&self.members.shard_list()?).await
+        })
     }
 
     /// The shard that owns a key, whether the key exists or not.
     ///
     /// # Errors
     /// Permission denied; the store is not sharded; namespace not found; the owner is unavailable.
-    pub async fn key_owner(&self, caller: &Caller, namespace: &str, key: &[u8]) -> Result<ShardId> {
-        self.members.begin_shard_admin(caller).await?;
-        self.store.check_name(namespace)?;
-        limits::key(self.store.limits(), key)?;
-        let call = OwnsCall {
-            namespace: namespace.to_owned(),
-            key: key.to_vec(),
-        };
-        let mut retry = Retry::new(&self.router);
-        loop {
-            let found = self.store.backend.namespace_to_write(namespace).await?;
-            let confirmed = match self
-                .router
-                .owner_of(&*self.members.shard_state()?, &found, key)
-            {
-                Ok(shard) => self.rpc.call_shard(shard, &call).await.map(|()| shard),
-                unknown => unknown,
+    pub fn key_owner<'a>(
+        &'a self,
+        caller: &'a Caller,
+        namespace: &'a str,
+        key: &'a [u8],
+    ) -> BoxFuture<'a, Result<ShardId>> {
+        Box::pin(async move {
+            self.members.begin_shard_admin(caller).await?;
+            self.store.check_name(namespace)?;
+            limits::key(self.store.limits(), key)?;
+            let call = OwnsCall {
+                namespace: namespace.to_owned(),
+                key: key.to_vec(),
             };
-            match confirmed {
-                Ok(shard) => return Ok(shard),
-                Err(error) => retry.reroute(&self.router, error).await?,
+            let mut retry = Retry::new(&self.router);
+            loop {
+                let found = self.store.backend.namespace_to_write(namespace).await?;
+                let confirmed =
+                    match self
+                        .router
+                        .owner_of(&*self.members.shard_state()?, &found, key)
+                    {
+                        Ok(shard) => self.rpc.call_shard(shard, &call).await.map(|()| shard),
+                        unknown => unknown,
+                    };
+                match confirmed {
+                    Ok(shard) => return Ok(shard),
+                    Err(error) => retry.reroute(&self.router, error).await?,
+                }
             }
-        }
+        })
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_replica::shard::ShardId;
 use firn_replica::tasks::join_all;
+use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use tokio::time::timeout;
 
@@ -91,19 +92,21 @@ impl Agreement {
     }
 
     /// A recent reading of a shard's clocks. `None` if its leader runs a release that does not tell them.
-    pub async fn clocks_of(&self, shard: ShardId) -> Result<Option<ClockReading>> {
-        let now = self.store.clock().monotonic();
-        let known = self.rpc.link(shard, |link| link.clocks);
-        if known.is_some_and(|known| now < known.at + READING_LIFETIME) {
-            return Ok(known);
-        }
-        let mut reading = self.read_clocks(shard).await?;
-        // The call may have waited for a leader.
-        if reading.is_some_and(|reading| reading.error_ms > MAX_IGNORED_DIFFERENCE_MS) {
-            reading = self.read_clocks(shard).await?;
-        }
-        self.rpc.link(shard, |link| link.clocks = reading);
-        Ok(reading)
+    pub fn clocks_of(&self, shard: ShardId) -> BoxFuture<'_, Result<Option<ClockReading>>> {
+        Box::pin(async move {
+            let now = self.store.clock().monotonic();
+            let known = self.rpc.link(shard, |link| link.clocks);
+            if known.is_some_and(|known| now < known.at + READING_LIFETIME) {
+                return Ok(known);
+            }
+            let mut reading = self.read_clocks(shard).await?;
+            // The call may have waited for a leader.
+            if reading.is_some_and(|reading| reading.error_ms > MAX_IGNORED_DIFFERENCE_MS) {
+                reading = self.read_clocks(shard).await?;
+            }
+            self.rpc.link(shard, |link| link.clocks = reading);
+            Ok(reading)
+        })
     }
 
     async fn read_clocks(&self, shard: ShardId) -> Result<Option<ClockReading>> {

@@ -6,6 +6,7 @@ use firn_api::code::Code;
 use firn_replica::Error as ReplicaError;
 use firn_replica::formats;
 use firn_replica::shard::ShardId;
+use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 
 use crate::agreement::Agreement;
@@ -75,32 +76,36 @@ impl Agreement {
     ///
     /// # Errors
     /// One of their nodes is down or runs an earlier release.
-    pub async fn check_builds_of_other_shards(&self) -> Result<()> {
-        for shard in self.members.other_shards()? {
-            let version = self.raise(shard, 0).await;
-            if version.map_err(|error| not_upgraded(shard, &error))? >= formats::NEWEST {
-                continue;
+    pub fn check_builds_of_other_shards(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            for shard in self.members.other_shards()? {
+                let version = self.raise(shard, 0).await;
+                if version.map_err(|error| not_upgraded(shard, &error))? >= formats::NEWEST {
+                    continue;
+                }
+                for node in self.rpc.members_of(shard)? {
+                    let answer = self.rpc.call_node(&node, &BuildCall {}).await;
+                    require_build(answer, formats::NEWEST)
+                        .map_err(|error| not_upgraded(shard, &error))?;
+                }
             }
-            for node in self.rpc.members_of(shard)? {
-                let answer = self.rpc.call_node(&node, &BuildCall {}).await;
-                require_build(answer, formats::NEWEST)
-                    .map_err(|error| not_upgraded(shard, &error))?;
-            }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Raises all other shards to the format version `at_least`.
     ///
     /// # Errors
     /// A shard is down or runs an earlier release. The shards before it have been raised.
-    pub async fn upgrade_other_shards(&self, at_least: u16) -> Result<()> {
-        for shard in self.members.other_shards()? {
-            self.raise(shard, at_least)
-                .await
-                .map_err(|error| not_upgraded(shard, &error))?;
-        }
-        Ok(())
+    pub fn upgrade_other_shards(&self, at_least: u16) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            for shard in self.members.other_shards()? {
+                self.raise(shard, at_least)
+                    .await
+                    .map_err(|error| not_upgraded(shard, &error))?;
+            }
+            Ok(())
+        })
     }
 
     /// Raises a shard to at least a format version, and returns the one that it has.
@@ -113,15 +118,17 @@ impl Agreement {
     }
 
     /// Raises a new shard to this shard's format version. If that fails, it gets no keys until an upgrade.
-    pub async fn upgrade_new_shard(&self, shard: ShardId) {
-        let at_least = self.store.engine().format_level();
-        if let Err(error) = self.raise(shard, at_least).await {
-            tracing::warn!(
-                shard,
-                "cannot give the new shard the store's format version: {}",
-                error.detail
-            );
-        }
+    pub fn upgrade_new_shard(&self, shard: ShardId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let at_least = self.store.engine().format_level();
+            if let Err(error) = self.raise(shard, at_least).await {
+                tracing::warn!(
+                    shard,
+                    "cannot give the new shard the store's format version: {}",
+                    error.detail
+                );
+            }
+        })
     }
 
     /// Why `target` must not get this shard's keys, if its format version is lower.

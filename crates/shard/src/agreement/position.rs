@@ -24,6 +24,7 @@ use firn_api::code::Code;
 use firn_engine::SeqNo;
 use firn_replica::shard::ShardId;
 use firn_replica::tasks::join_all;
+use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
 use firn_store::standing::Exclusion;
@@ -153,51 +154,56 @@ impl Agreement {
     ///
     /// # Errors
     /// The comparison needs a read barrier, and that has failed.
-    pub async fn check_position(&self, check: &mut PositionCheck) -> Result<bool> {
-        let may_be_recovered = self.members.shard_node()?.status().membership.nodes.len() <= 1;
-        if may_be_recovered || !self.store.is_sharded() {
-            // The step that suspends the shard, or that made the cluster a shard, may not be applied yet.
-            self.store.read_barrier(false, None).await?;
-        }
-        let Some(own) = self.members.shard_identity().map(|identity| identity.shard) else {
-            return Ok(true);
-        };
-        let mut pending = self.members.other_shards()?;
-        pending.retain(|shard| !check.answered.contains(shard));
-        let answers = join_all(pending.iter().map(|&shard| self.ask_about(own, shard))).await;
-        for (&shard, answers) in pending.iter().zip(answers) {
-            for seen in answers {
-                check.answered.insert(shard);
-                check.highest = check.highest.max((seen.version, shard));
-                if seen.has_left {
-                    let reason = format!(
-                        "shard {own} was removed from its store; send requests to a node of another shard, and stop \
-                         this node"
-                    );
-                    self.store
-                        .standing()
-                        .set(Exclusion::ShardRemoved, Some(reason));
-                    return Ok(true);
+    pub fn check_position<'a>(
+        &'a self,
+        check: &'a mut PositionCheck,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let may_be_recovered = self.members.shard_node()?.status().membership.nodes.len() <= 1;
+            if may_be_recovered || !self.store.is_sharded() {
+                // The step that suspends the shard, or that made the cluster a shard, may not be applied yet.
+                self.store.read_barrier(false, None).await?;
+            }
+            let Some(own) = self.members.shard_identity().map(|identity| identity.shard) else {
+                return Ok(true);
+            };
+            let mut pending = self.members.other_shards()?;
+            pending.retain(|shard| !check.answered.contains(shard));
+            let answers = join_all(pending.iter().map(|&shard| self.ask_about(own, shard))).await;
+            for (&shard, answers) in pending.iter().zip(answers) {
+                for seen in answers {
+                    check.answered.insert(shard);
+                    check.highest = check.highest.max((seen.version, shard));
+                    if seen.has_left {
+                        let reason = format!(
+                            "shard {own} was removed from its store; send requests to a node of another shard, and stop \
+                             this node"
+                        );
+                        self.store
+                            .standing()
+                            .set(Exclusion::ShardRemoved, Some(reason));
+                        return Ok(true);
+                    }
                 }
             }
-        }
-        let (seen, witness) = check.highest;
-        if self.members.shard_view()?.snapshot.seqno() < seen {
-            self.store.read_barrier(false, None).await?;
-        }
-        let view = self.members.shard_view()?;
-        let version = view.snapshot.seqno();
-        if version < seen && view.state.suspended.is_none() {
-            let reason = format!(
-                "this node has an older copy of shard {own}: its data ends at version {}, but shard {witness} has seen \
-                 version {}",
-                version.0, seen.0
-            );
-            self.store.standing().set(Exclusion::Copy, Some(reason));
-        }
-        self.look_for_original().await?;
-        let have_all_answered = pending.iter().all(|shard| check.answered.contains(shard));
-        Ok(have_all_answered && view.state.suspended.is_none())
+            let (seen, witness) = check.highest;
+            if self.members.shard_view()?.snapshot.seqno() < seen {
+                self.store.read_barrier(false, None).await?;
+            }
+            let view = self.members.shard_view()?;
+            let version = view.snapshot.seqno();
+            if version < seen && view.state.suspended.is_none() {
+                let reason = format!(
+                    "this node has an older copy of shard {own}: its data ends at version {}, but shard {witness} has seen \
+                     version {}",
+                    version.0, seen.0
+                );
+                self.store.standing().set(Exclusion::Copy, Some(reason));
+            }
+            self.look_for_original().await?;
+            let have_all_answered = pending.iter().all(|shard| check.answered.contains(shard));
+            Ok(have_all_answered && view.state.suspended.is_none())
+        })
     }
 
     /// Whether a node has a quorum, and its shard is not suspended.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_replica::shard::ShardId;
 use firn_replica::tasks::join_all;
+use firn_replica::transport::BoxFuture;
 use firn_store::agreement::{BACKUP_TO, NodeSettings};
 use firn_store::error::Result;
 use tokio::time::timeout;
@@ -44,24 +45,28 @@ impl Agreement {
     ///
     /// # Errors
     /// The store is not sharded, or its catalog cannot be read.
-    pub async fn shard_setting_differences(&self) -> Result<Vec<String>> {
-        let own = self.store.node_settings();
-        let own_shard = self.members.shard_state()?.identity.shard;
-        let own_name = name_of(own_shard, self.members.shard_node()?.id());
-        let nodes = self.all_nodes()?;
-        let answers = join_all(nodes.iter().map(|node| self.settings_of(node))).await;
-        let mut differences = Vec::new();
-        for (node, answer) in nodes.iter().zip(answers) {
-            let name = name_of(node.shard, node.node);
-            differences.extend(own.differences(&own_name, &answer.unwrap_or_default(), &name));
-        }
-        Ok(differences)
+    pub fn shard_setting_differences(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+        Box::pin(async move {
+            let own = self.store.node_settings();
+            let own_shard = self.members.shard_state()?.identity.shard;
+            let own_name = name_of(own_shard, self.members.shard_node()?.id());
+            let nodes = self.all_nodes()?;
+            let answers = join_all(nodes.iter().map(|node| self.settings_of(node))).await;
+            let mut differences = Vec::new();
+            for (node, answer) in nodes.iter().zip(answers) {
+                let name = name_of(node.shard, node.node);
+                differences.extend(own.differences(&own_name, &answer.unwrap_or_default(), &name));
+            }
+            Ok(differences)
+        })
     }
 
     /// The settings of every node of every shard. `None` for one that does not answer. Empty if the nodes are unknown.
-    pub async fn settings_of_all_nodes(&self) -> Vec<Option<NodeSettings>> {
-        let nodes = self.all_nodes().unwrap_or_default();
-        join_all(nodes.iter().map(|node| self.settings_of(node))).await
+    pub fn settings_of_all_nodes(&self) -> BoxFuture<'_, Vec<Option<NodeSettings>>> {
+        Box::pin(async move {
+            let nodes = self.all_nodes().unwrap_or_default();
+            join_all(nodes.iter().map(|node| self.settings_of(node))).await
+        })
     }
 
     fn all_nodes(&self) -> Result<Vec<ShardPeer>> {

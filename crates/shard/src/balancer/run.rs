@@ -7,6 +7,7 @@ use firn_api::shards::{Balancer as BalancerBody, MoveJob};
 use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::tasks::join_all;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::Caller;
 use firn_store::error::{Error, Result};
 use tokio::time::{sleep, timeout};
@@ -434,13 +435,19 @@ impl Balancer {
     ///
     /// # Errors
     /// Permission denied; the store is not sharded; shard 0 is unavailable.
-    pub async fn set_balancing(&self, caller: &Caller, is_enabled: bool) -> Result<BalancerBody> {
-        self.members.begin_shard_admin(caller).await?;
-        let call = BalancerCall {
-            is_enabled: Some(is_enabled),
-        };
-        let verdict = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
-        tracing::warn!(target: "audit", by = caller.name(), is_enabled, "switched the balancer");
-        Ok(body_of(verdict))
+    pub fn set_balancing<'a>(
+        &'a self,
+        caller: &'a Caller,
+        is_enabled: bool,
+    ) -> BoxFuture<'a, Result<BalancerBody>> {
+        Box::pin(async move {
+            self.members.begin_shard_admin(caller).await?;
+            let call = BalancerCall {
+                is_enabled: Some(is_enabled),
+            };
+            let verdict = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
+            tracing::warn!(target: "audit", by = caller.name(), is_enabled, "switched the balancer");
+            Ok(body_of(verdict))
+        })
     }
 }

@@ -9,6 +9,7 @@ use firn_engine::{Condition, DEFAULT_NAMESPACE, ScanOptions, SeqNo};
 use firn_replica::shard::Step;
 use firn_replica::shard::rows::CATALOG_NAMESPACE;
 use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::transport::BoxFuture;
 use firn_replica::{Outcome, wire_enum, wire_struct};
 use firn_store::access::USERS;
 use firn_store::backend::{commit_of, find_namespace, read_error};
@@ -133,44 +134,48 @@ impl Catalog {
     }
 
     /// Creates a user's namespace in all shards. Returns `false` if it already exists.
-    pub async fn create_in_shards(&self, name: &str) -> Result<bool> {
-        self.members.require_membership()?;
-        let mut released = None;
-        loop {
-            let name = name.to_owned();
-            let call = ChangeCall::Create { name, released };
-            let reply = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
-            if reply.is_changed {
-                return self.publish().await.map(|()| true);
-            }
-            if reply.dropped.is_none() {
-                return self.catch_up().await.map(|()| false);
-            }
-            self.copy_everywhere().await.map_err(|cause| {
-                let detail = format!(
-                    "a namespace of this name was dropped, but {cause}. Nothing was created; bring that shard back, \
-                     or choose another name"
-                );
-                Error {
-                    retry_after_ms: Some(RETRY_LATER_MS),
-                    ..Error::new(Code::NoLeader, detail)
+    pub fn create_in_shards<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            self.members.require_membership()?;
+            let mut released = None;
+            loop {
+                let name = name.to_owned();
+                let call = ChangeCall::Create { name, released };
+                let reply = self.rpc.call_shard(CATALOG_SHARD, &call).await?;
+                if reply.is_changed {
+                    return self.publish().await.map(|()| true);
                 }
-            })?;
-            self.outrun_other_shards().await?;
-            released = reply.dropped;
-        }
+                if reply.dropped.is_none() {
+                    return self.catch_up().await.map(|()| false);
+                }
+                self.copy_everywhere().await.map_err(|cause| {
+                    let detail = format!(
+                        "a namespace of this name was dropped, but {cause}. Nothing was created; bring that shard back, \
+                         or choose another name"
+                    );
+                    Error {
+                        retry_after_ms: Some(RETRY_LATER_MS),
+                        ..Error::new(Code::NoLeader, detail)
+                    }
+                })?;
+                self.outrun_other_shards().await?;
+                released = reply.dropped;
+            }
+        })
     }
 
     /// Drops a user's namespace in all shards.
-    pub async fn drop_in_shards(&self, name: &str) -> Result<()> {
-        self.members.require_membership()?;
-        let name = name.to_owned();
-        let call = ChangeCall::Drop { name };
-        self.rpc.call_shard(CATALOG_SHARD, &call).await?;
-        self.publish().await?;
-        // Needed only if a shard leaves before the name is released, which repeats this. The drop has succeeded.
-        let _ = self.outrun_other_shards().await;
-        Ok(())
+    pub fn drop_in_shards<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.members.require_membership()?;
+            let name = name.to_owned();
+            let call = ChangeCall::Drop { name };
+            self.rpc.call_shard(CATALOG_SHARD, &call).await?;
+            self.publish().await?;
+            // Needed only if a shard leaves before the name is released, which repeats this. The drop has succeeded.
+            let _ = self.outrun_other_shards().await;
+            Ok(())
+        })
     }
 
     /// On shard 0's leader: deletes the rows `dropped/NAME` of the drops that all shards have.

@@ -7,6 +7,7 @@ use firn_api::code::Code;
 use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::tasks::join_all;
+use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use tokio::time::timeout;
 
@@ -57,16 +58,18 @@ impl Catalog {
     ///
     /// # Errors
     /// `outcome_unknown`, which names the shards that may lack the change.
-    pub async fn publish(&self) -> Result<()> {
-        if !self.store.is_sharded() {
-            return Ok(());
-        }
-        self.copy_everywhere().await.map_err(|cause| {
-            let detail = format!(
-                "shard 0 has stored the change, but {cause}. Each shard applies the change as soon as it can; \
-                 `firn shards status` shows their catalog versions"
-            );
-            Error::new(Code::OutcomeUnknown, detail)
+    pub fn publish(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if !self.store.is_sharded() {
+                return Ok(());
+            }
+            self.copy_everywhere().await.map_err(|cause| {
+                let detail = format!(
+                    "shard 0 has stored the change, but {cause}. Each shard applies the change as soon as it can; \
+                     `firn shards status` shows their catalog versions"
+                );
+                Error::new(Code::OutcomeUnknown, detail)
+            })
         })
     }
 

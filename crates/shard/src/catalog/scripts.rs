@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_redis::state::script_registry::{ScriptId, receipt_key};
 use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::transport::BoxFuture;
 use firn_store::error::Result;
 use tokio::time::timeout;
 
@@ -79,37 +80,42 @@ impl Catalog {
     ///
     /// # Errors
     /// A shard is unavailable, or shard 0 runs a release without receipts.
-    pub async fn write_script_receipts(&self, ids: &[ScriptId]) -> Result<()> {
-        let ids = ids.iter().map(|id| Bytes::copy_from_slice(id.as_bytes()));
-        let call = ReceiptsCall { ids: ids.collect() };
-        if self.rpc.call_shard(CATALOG_SHARD, &call).await? {
-            self.publish().await?;
-        }
-        Ok(())
+    pub fn write_script_receipts<'a>(&'a self, ids: &'a [ScriptId]) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let ids = ids.iter().map(|id| Bytes::copy_from_slice(id.as_bytes()));
+            let call = ReceiptsCall { ids: ids.collect() };
+            if self.rpc.call_shard(CATALOG_SHARD, &call).await? {
+                self.publish().await?;
+            }
+            Ok(())
+        })
     }
 
     /// Whether a script has a receipt. Needs only this node's shard.
     ///
     /// # Errors
     /// This node's shard is unavailable.
-    pub async fn all_shards_have_script(&self, id: ScriptId) -> Result<bool> {
-        self.members.require_membership()?;
-        let own = self.members.shard_state()?.identity.shard;
-        // The copy may lack a `SCRIPT FLUSH`. Such a flush has not been acknowledged, so if shard 0 cannot tell, the
-        // flush counts as coming after this load.
-        let version = if own == CATALOG_SHARD {
-            None
-        } else {
-            self.version_if_reachable().await
-        };
-        self.copy_to(own, Some(version.unwrap_or(0))).await?;
-        let store = Arc::clone(&self.store);
-        let read = move || {
-            // A large catalog is copied in parts, so a receipt can arrive before its script, or outlast it.
-            let has_row = |key: &[u8]| store.system_entry(SCRIPTS, key).map(|row| row.is_some());
-            Ok(has_row(&receipt_key(id.as_bytes()))? && has_row(id.as_bytes())?)
-        };
-        self.store.blocking(read).await
+    pub fn all_shards_have_script(&self, id: ScriptId) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            self.members.require_membership()?;
+            let own = self.members.shard_state()?.identity.shard;
+            // The copy may lack a `SCRIPT FLUSH`. Such a flush has not been acknowledged, so if shard 0 cannot tell, the
+            // flush counts as coming after this load.
+            let version = if own == CATALOG_SHARD {
+                None
+            } else {
+                self.version_if_reachable().await
+            };
+            self.copy_to(own, Some(version.unwrap_or(0))).await?;
+            let store = Arc::clone(&self.store);
+            let read = move || {
+                // A large catalog is copied in parts, so a receipt can arrive before its script, or outlast it.
+                let has_row =
+                    |key: &[u8]| store.system_entry(SCRIPTS, key).map(|row| row.is_some());
+                Ok(has_row(&receipt_key(id.as_bytes()))? && has_row(id.as_bytes())?)
+            };
+            self.store.blocking(read).await
+        })
     }
 
     /// The current version of the catalog, if shard 0 answers at the first attempt.

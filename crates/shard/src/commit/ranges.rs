@@ -26,6 +26,7 @@ use firn_replica::planted::{
 use firn_replica::shard::operations::deleted_span;
 use firn_replica::shard::{Blocker, Intent, ShardId, Span, SpanMap, TxnId};
 use firn_replica::tasks::try_join_all;
+use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
 use firn_store::backend::read_error;
 use firn_store::error::{Error, Result};
@@ -250,23 +251,29 @@ impl ScanLog {
 
 impl Committer {
     /// Fails with a failed condition or `key_locked` if a range has changed or is about to.
-    pub async fn check_ranges(&self, ranges: &ScannedRanges, own: Option<TxnId>) -> Result<()> {
-        let mut calls = Vec::with_capacity(ranges.len());
-        for (&shard, ranges) in ranges {
-            let ranges = ranges.clone();
-            calls.push(async move {
-                match self
-                    .rpc
-                    .call_shard(shard, &CheckRangesCall { ranges, own })
-                    .await
-                {
-                    // The shard's next leader may run an earlier release. The next try then does not ask it.
-                    Err(error) if error.code == Code::Unsupported => Err(Error::conflict()),
-                    checked => checked,
-                }
-            });
-        }
-        try_join_all(calls).await.map(drop)
+    pub fn check_ranges<'a>(
+        &'a self,
+        ranges: &'a ScannedRanges,
+        own: Option<TxnId>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut calls = Vec::with_capacity(ranges.len());
+            for (&shard, ranges) in ranges {
+                let ranges = ranges.clone();
+                calls.push(async move {
+                    match self
+                        .rpc
+                        .call_shard(shard, &CheckRangesCall { ranges, own })
+                        .await
+                    {
+                        // The shard's next leader may run an earlier release. The next try then does not ask it.
+                        Err(error) if error.code == Code::Unsupported => Err(Error::conflict()),
+                        checked => checked,
+                    }
+                });
+            }
+            try_join_all(calls).await.map(drop)
+        })
     }
 }
 

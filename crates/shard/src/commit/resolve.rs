@@ -14,6 +14,7 @@ use firn_replica::planted::{
 };
 use firn_replica::shard::{Blocker, Intent, Record, ShardId, Step, TxnId};
 use firn_replica::tasks::{self, join_all};
+use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use tokio::time::timeout;
 
@@ -30,41 +31,43 @@ impl Committer {
     ///
     /// # Errors
     /// `wrong_shard` for that blocker; `key_locked` at the monotonic time `deadline`.
-    pub async fn wait_for_unlock(
-        self: &Arc<Self>,
-        lock: &Blocker,
+    pub fn wait_for_unlock<'a>(
+        self: &'a Arc<Self>,
+        lock: &'a Blocker,
         deadline: Duration,
-    ) -> Result<()> {
-        let fence = self.members.shard_node()?.fence();
-        loop {
-            let changed = fence.changed();
-            let state = self.members.shard_state()?;
-            let holder = match lock {
-                Blocker::WrongShard => return Err(Error::wrong_shard()),
-                Blocker::Intent(intent) if state.intents.contains_key(&intent.txn.id) => {
-                    self.resolve_if_due(intent, 0);
-                    (
-                        "a write over several shards, which waits for",
-                        intent.txn.home,
-                    )
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let fence = self.members.shard_node()?.fence();
+            loop {
+                let changed = fence.changed();
+                let state = self.members.shard_state()?;
+                let holder = match lock {
+                    Blocker::WrongShard => return Err(Error::wrong_shard()),
+                    Blocker::Intent(intent) if state.intents.contains_key(&intent.txn.id) => {
+                        self.resolve_if_due(intent, 0);
+                        (
+                            "a write over several shards, which waits for",
+                            intent.txn.home,
+                        )
+                    }
+                    Blocker::Frozen(id) => match state.frozen().filter(|piece| piece.id == *id) {
+                        Some(piece) => ("a move to", piece.peer),
+                        None => return Ok(()),
+                    },
+                    Blocker::Intent(_) => return Ok(()),
+                };
+                if self.store.clock().monotonic() >= deadline || self.store.is_draining() {
+                    let (what, shard) = holder;
+                    let detail =
+                        format!("a key is locked by {what} shard {shard}; nothing was written");
+                    return Err(Error {
+                        detail,
+                        ..Error::key_locked()
+                    });
                 }
-                Blocker::Frozen(id) => match state.frozen().filter(|piece| piece.id == *id) {
-                    Some(piece) => ("a move to", piece.peer),
-                    None => return Ok(()),
-                },
-                Blocker::Intent(_) => return Ok(()),
-            };
-            if self.store.clock().monotonic() >= deadline || self.store.is_draining() {
-                let (what, shard) = holder;
-                let detail =
-                    format!("a key is locked by {what} shard {shard}; nothing was written");
-                return Err(Error {
-                    detail,
-                    ..Error::key_locked()
-                });
+                let _ = timeout(POLL_INTERVAL, changed).await;
             }
-            let _ = timeout(POLL_INTERVAL, changed).await;
-        }
+        })
     }
 
     /// Resolves an intent in the background if it is overdue by `grace_ms`, unless a task already does.

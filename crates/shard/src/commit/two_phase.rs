@@ -32,6 +32,7 @@ use firn_replica::planted::{
 use firn_replica::shard::intent::TxnInfo;
 use firn_replica::shard::{ShardId, Step, TxnId};
 use firn_replica::tasks::{self, join_all};
+use firn_replica::transport::BoxFuture;
 use firn_store::backend::commit_of;
 use firn_store::error::{Error, Result};
 
@@ -106,69 +107,71 @@ impl Committer {
     ///
     /// # Errors
     /// Nothing was written, unless the code is `outcome_unknown`.
-    pub async fn commit_shares(
-        self: &Arc<Self>,
-        shares: &BTreeMap<ShardId, Share>,
+    pub fn commit_shares<'a>(
+        self: &'a Arc<Self>,
+        shares: &'a BTreeMap<ShardId, Share>,
         this_try: CommitTry,
-    ) -> Result<Commits> {
-        let try_number = this_try.number;
-        let ticket = this_try.ticket;
-        let stats = &self.stats;
-        let bytes: usize = shares.values().map(|share| share.part.bytes()).sum();
-        let extra_ms = bytes as u64 / BYTES_PER_MS;
-        let high = self.store.random();
-        let low = self.store.random();
-        let txn = TxnInfo {
-            id: TxnId { high, low },
-            home: self.members.shard_state()?.identity.shard,
-            deadline_ms: self.store.time_ms() + DEADLINE_MS + extra_ms,
-            resolve_after_ms: (RESOLVE_AFTER_MS << try_number.min(3)) + extra_ms,
-        };
-        let is_ordered = try_number >= FIRST_ORDERED_TRY;
-        let own = shares
-            .get(&txn.home)
-            .filter(|_| !is_ordered && this_try.ranges.is_empty());
-        let mut participants: Vec<ShardId> = shares.keys().copied().collect();
-        participants.retain(|shard| *shard != txn.home || own.is_none());
-        let mut prepared = Vec::new();
-        let decided = async {
-            let parts = participants.iter().map(|shard| (*shard, &shares[shard]));
-            self.prepare_all((txn, ticket), parts, is_ordered, &mut prepared)
-                .await?;
-            self.check_ranges(&this_try.ranges, Some(txn.id)).await?;
-            self.store.backend.wait_thawed().await;
-            if this_try.clients.iter().any(|it| it.strong_count() == 0) {
-                return Err(aborted("its client has left"));
+    ) -> BoxFuture<'a, Result<Commits>> {
+        Box::pin(async move {
+            let try_number = this_try.number;
+            let ticket = this_try.ticket;
+            let stats = &self.stats;
+            let bytes: usize = shares.values().map(|share| share.part.bytes()).sum();
+            let extra_ms = bytes as u64 / BYTES_PER_MS;
+            let high = self.store.random();
+            let low = self.store.random();
+            let txn = TxnInfo {
+                id: TxnId { high, low },
+                home: self.members.shard_state()?.identity.shard,
+                deadline_ms: self.store.time_ms() + DEADLINE_MS + extra_ms,
+                resolve_after_ms: (RESOLVE_AFTER_MS << try_number.min(3)) + extra_ms,
+            };
+            let is_ordered = try_number >= FIRST_ORDERED_TRY;
+            let own = shares
+                .get(&txn.home)
+                .filter(|_| !is_ordered && this_try.ranges.is_empty());
+            let mut participants: Vec<ShardId> = shares.keys().copied().collect();
+            participants.retain(|shard| *shard != txn.home || own.is_none());
+            let mut prepared = Vec::new();
+            let decided = async {
+                let parts = participants.iter().map(|shard| (*shard, &shares[shard]));
+                self.prepare_all((txn, ticket), parts, is_ordered, &mut prepared)
+                    .await?;
+                self.check_ranges(&this_try.ranges, Some(txn.id)).await?;
+                self.store.backend.wait_thawed().await;
+                if this_try.clients.iter().any(|it| it.strong_count() == 0) {
+                    return Err(aborted("its client has left"));
+                }
+                self.decide(txn, ticket, own, this_try.at_commit, &participants)
+                    .await
+            };
+            let own_commit = match decided.await {
+                Ok(commit) => commit.filter(|_| own.is_some()),
+                Err(error) if error.code == Code::OutcomeUnknown => {
+                    stats.unknown_commits.add(1);
+                    return Err(error);
+                }
+                Err(error) => {
+                    stats.aborts.add(1);
+                    self.finish_all(txn.id, ticket, &prepared, false).await;
+                    return Err(error);
+                }
+            };
+            stats.commits.add(1);
+            if planted::is(Bug::ForgetEarly) {
+                self.finished.lock().push(txn.id);
             }
-            self.decide(txn, ticket, own, this_try.at_commit, &participants)
-                .await
-        };
-        let own_commit = match decided.await {
-            Ok(commit) => commit.filter(|_| own.is_some()),
-            Err(error) if error.code == Code::OutcomeUnknown => {
-                stats.unknown_commits.add(1);
-                return Err(error);
+            let finished = self.finish_all(txn.id, ticket, &participants, true).await;
+            if finished.iter().all(Result::is_ok) {
+                self.finished.lock().push(txn.id);
             }
-            Err(error) => {
-                stats.aborts.add(1);
-                self.finish_all(txn.id, ticket, &prepared, false).await;
-                return Err(error);
-            }
-        };
-        stats.commits.add(1);
-        if planted::is(Bug::ForgetEarly) {
-            self.finished.lock().push(txn.id);
-        }
-        let finished = self.finish_all(txn.id, ticket, &participants, true).await;
-        if finished.iter().all(Result::is_ok) {
-            self.finished.lock().push(txn.id);
-        }
-        let others = participants.into_iter().zip(finished);
-        let others =
-            others.filter_map(|(shard, outcome)| Some((shard, commit_of(outcome.ok()?).ok()?)));
-        Ok(others
-            .chain(own_commit.map(|commit| (txn.home, commit)))
-            .collect())
+            let others = participants.into_iter().zip(finished);
+            let others =
+                others.filter_map(|(shard, outcome)| Some((shard, commit_of(outcome.ok()?).ok()?)));
+            Ok(others
+                .chain(own_commit.map(|commit| (txn.home, commit)))
+                .collect())
+        })
     }
 
     /// Prepares the parts, and adds the shards that have an intent to `prepared`.

@@ -14,6 +14,7 @@ use firn_replica::planted::{
 };
 use firn_replica::shard::{Blocker, ShardId};
 use firn_replica::tasks;
+use firn_replica::transport::BoxFuture;
 use firn_store::backend::batch::Batch;
 use firn_store::backend::commit_of;
 use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
@@ -89,8 +90,8 @@ impl Committer {
     ///
     /// # Errors
     /// A write failure, or a failed condition with its index among the batch's conditions.
-    pub async fn write_to_shards(self: &Arc<Self>, batch: Batch) -> Result<Versions> {
-        as_write(pin!(self.write_with_retries(batch))).await
+    pub fn write_to_shards(self: &Arc<Self>, batch: Batch) -> BoxFuture<'_, Result<Versions>> {
+        Box::pin(async move { as_write(pin!(self.write_with_retries(batch))).await })
     }
 
     async fn write_with_retries(self: &Arc<Self>, batch: Batch) -> Result<Versions> {

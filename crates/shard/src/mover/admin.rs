@@ -8,6 +8,7 @@ use firn_engine::options::MAX_KEY_BYTES;
 use firn_engine::{Condition, SeqNo};
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, Span, SpanMap, rows};
+use firn_replica::transport::BoxFuture;
 use firn_store::access::{Caller, Right};
 use firn_store::backend::batch::Batch;
 use firn_store::backend::find_namespace;
@@ -39,33 +40,35 @@ impl Mover {
     /// # Errors
     /// The caller is no administrator; the store is not sharded; the namespace does not exist; the range is empty; the
     /// shard is not active; the catalog shard is unavailable.
-    pub async fn start_move(
-        &self,
-        caller: &Caller,
-        namespace: &str,
+    pub fn start_move<'a>(
+        &'a self,
+        caller: &'a Caller,
+        namespace: &'a str,
         range: Range,
         to: ShardId,
-    ) -> Result<MoveJob> {
-        caller.require_global(Right::Admin)?;
-        self.store.check_name(namespace)?;
-        for bound in [&range.start, &range.end].into_iter().flatten() {
-            let max = MAX_KEY_BYTES as u64;
-            let len = bound.len() as u64;
-            limits::within(Code::KeyTooLarge, "key_bytes", max, len)?;
-        }
-        if range.is_empty() {
-            let detail = "the range to move is empty: its start must be before its end";
-            return Err(Error::invalid(detail));
-        }
-        let call = JobsCall::Move {
-            namespace: namespace.to_owned(),
-            span: Span {
-                start: range.start.unwrap_or_default(),
-                end: range.end,
-            },
-            to,
-        };
-        only(self.call_jobs(caller, call).await?)
+    ) -> BoxFuture<'a, Result<MoveJob>> {
+        Box::pin(async move {
+            caller.require_global(Right::Admin)?;
+            self.store.check_name(namespace)?;
+            for bound in [&range.start, &range.end].into_iter().flatten() {
+                let max = MAX_KEY_BYTES as u64;
+                let len = bound.len() as u64;
+                limits::within(Code::KeyTooLarge, "key_bytes", max, len)?;
+            }
+            if range.is_empty() {
+                let detail = "the range to move is empty: its start must be before its end";
+                return Err(Error::invalid(detail));
+            }
+            let call = JobsCall::Move {
+                namespace: namespace.to_owned(),
+                span: Span {
+                    start: range.start.unwrap_or_default(),
+                    end: range.end,
+                },
+                to,
+            };
+            only(self.call_jobs(caller, call).await?)
+        })
     }
 
     /// Starts jobs that move all ranges of a shard to the other active shards. Returns the unfinished jobs that drain
@@ -74,8 +77,12 @@ impl Mover {
     /// # Errors
     /// The caller is no administrator; the store is not sharded; the shard is unknown, unavailable, the only active one
     /// or the target of a job; the catalog shard is unavailable.
-    pub async fn drain_shard(&self, caller: &Caller, shard: ShardId) -> Result<Vec<MoveJob>> {
-        self.call_jobs(caller, JobsCall::Drain { shard }).await
+    pub fn drain_shard<'a>(
+        &'a self,
+        caller: &'a Caller,
+        shard: ShardId,
+    ) -> BoxFuture<'a, Result<Vec<MoveJob>>> {
+        Box::pin(async move { self.call_jobs(caller, JobsCall::Drain { shard }).await })
     }
 
     /// Stops a job after its current piece. What it has moved stays moved. A finished job is left as it is.
@@ -83,16 +90,20 @@ impl Mover {
     /// # Errors
     /// The caller is no administrator; the store is not sharded; there is no such job; the catalog shard is
     /// unavailable.
-    pub async fn cancel_move(&self, caller: &Caller, job: u64) -> Result<MoveJob> {
-        only(self.call_jobs(caller, JobsCall::Cancel { id: job }).await?)
+    pub fn cancel_move<'a>(
+        &'a self,
+        caller: &'a Caller,
+        job: u64,
+    ) -> BoxFuture<'a, Result<MoveJob>> {
+        Box::pin(async move { only(self.call_jobs(caller, JobsCall::Cancel { id: job }).await?) })
     }
 
     /// The unfinished jobs and the most recent finished ones, oldest first.
     ///
     /// # Errors
     /// The caller is no administrator; the store is not sharded; the catalog shard is unavailable.
-    pub async fn move_jobs(&self, caller: &Caller) -> Result<Vec<MoveJob>> {
-        self.call_jobs(caller, JobsCall::List).await
+    pub fn move_jobs<'a>(&'a self, caller: &'a Caller) -> BoxFuture<'a, Result<Vec<MoveJob>>> {
+        Box::pin(async move { self.call_jobs(caller, JobsCall::List).await })
     }
 
     async fn call_jobs(&self, caller: &Caller, call: JobsCall) -> Result<Vec<MoveJob>> {

@@ -10,6 +10,7 @@ use firn_replica::Outcome;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, Step};
 use firn_replica::tasks::join_all;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::Caller;
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use tokio::time::sleep;
@@ -330,23 +331,25 @@ impl Repairer {
     ///
     /// # Errors
     /// Permission denied; the store is not sharded; shard 0 is unavailable.
-    pub async fn repair_shards(&self, caller: &Caller) -> Result<ShardCheck> {
-        self.members.begin_shard_admin(caller).await?;
-        self.agreement.require_no_original().await?;
-        let mut repairs = Vec::new();
-        let mut check = match self.repair_store(caller, &mut repairs).await {
-            Err(error) if !repairs.is_empty() => {
-                let mut check = ShardCheck::default();
-                let cause = error.detail;
-                check.problems.push(format!(
-                    "the repair has stopped: {cause}; run `firn shards check --repair`"
-                ));
-                check
-            }
-            checked => checked?,
-        };
-        check.repairs = repairs;
-        Ok(check)
+    pub fn repair_shards<'a>(&'a self, caller: &'a Caller) -> BoxFuture<'a, Result<ShardCheck>> {
+        Box::pin(async move {
+            self.members.begin_shard_admin(caller).await?;
+            self.agreement.require_no_original().await?;
+            let mut repairs = Vec::new();
+            let mut check = match self.repair_store(caller, &mut repairs).await {
+                Err(error) if !repairs.is_empty() => {
+                    let mut check = ShardCheck::default();
+                    let cause = error.detail;
+                    check.problems.push(format!(
+                        "the repair has stopped: {cause}; run `firn shards check --repair`"
+                    ));
+                    check
+                }
+                checked => checked?,
+            };
+            check.repairs = repairs;
+            Ok(check)
+        })
     }
 
     /// Removes a shard that is lost for good, and [repairs](Repairer::repair_shards) the store. Its keys are lost. With
@@ -354,59 +357,61 @@ impl Repairer {
     ///
     /// # Errors
     /// Permission denied; the shard is shard 0, is unknown or still answers; shard 0 is unavailable.
-    pub async fn force_remove_shard(
-        &self,
-        caller: &Caller,
+    pub fn force_remove_shard<'a>(
+        &'a self,
+        caller: &'a Caller,
         shard: ShardId,
         is_dry_run: bool,
-    ) -> Result<ShardCheck> {
-        self.members.begin_shard_admin(caller).await?;
-        self.agreement.require_no_original().await?;
-        if shard == CATALOG_SHARD {
-            return Err(Error::invalid(
-                "shard 0 holds the catalog and cannot be removed; recover one of its nodes, or restore the store",
-            ));
-        }
-        let (_, all) = self.catalog.current().await?;
-        let info = all.iter().find(|info| info.shard == shard);
-        if info.ok_or_else(|| no_such_shard(shard))?.phase != Phase::Removed {
-            match self
-                .rpc
-                .call_shard(
-                    shard,
-                    &VersionCall {
-                        reloads_users: false,
-                    },
-                )
-                .await
-            {
-                Err(error) if error.code == Code::NoLeader => {}
-                _ => {
-                    return Err(Error::invalid(format!(
-                        "shard {shard} answers, so its keys need not be lost; run `firn shards drain {shard}`, and \
-                         remove it without --force"
-                    )));
+    ) -> BoxFuture<'a, Result<ShardCheck>> {
+        Box::pin(async move {
+            self.members.begin_shard_admin(caller).await?;
+            self.agreement.require_no_original().await?;
+            if shard == CATALOG_SHARD {
+                return Err(Error::invalid(
+                    "shard 0 holds the catalog and cannot be removed; recover one of its nodes, or restore the store",
+                ));
+            }
+            let (_, all) = self.catalog.current().await?;
+            let info = all.iter().find(|info| info.shard == shard);
+            if info.ok_or_else(|| no_such_shard(shard))?.phase != Phase::Removed {
+                match self
+                    .rpc
+                    .call_shard(
+                        shard,
+                        &VersionCall {
+                            reloads_users: false,
+                        },
+                    )
+                    .await
+                {
+                    Err(error) if error.code == Code::NoLeader => {}
+                    _ => {
+                        return Err(Error::invalid(format!(
+                            "shard {shard} answers, so its keys need not be lost; run `firn shards drain {shard}`, and \
+                             remove it without --force"
+                        )));
+                    }
                 }
             }
-        }
-        if is_dry_run {
-            let survey = self.survey_store(Some(shard)).await?;
-            let mut check = ShardCheck::default();
-            if survey.problems.is_empty() {
-                let actions = plan(&survey.round, |shard| survey.lost.contains(&shard));
-                let described = actions
-                    .iter()
-                    .map(|(shard, action)| describe(*shard, action, None));
-                check.repairs = described.collect();
+            if is_dry_run {
+                let survey = self.survey_store(Some(shard)).await?;
+                let mut check = ShardCheck::default();
+                if survey.problems.is_empty() {
+                    let actions = plan(&survey.round, |shard| survey.lost.contains(&shard));
+                    let described = actions
+                        .iter()
+                        .map(|(shard, action)| describe(*shard, action, None));
+                    check.repairs = described.collect();
+                }
+                check.shards = survey.round.len() as u64;
+                check.problems = survey.problems;
+                return Ok(check);
             }
-            check.shards = survey.round.len() as u64;
-            check.problems = survey.problems;
-            return Ok(check);
-        }
-        self.rpc
-            .call_shard(CATALOG_SHARD, &MemberCall::GiveUp { shard })
-            .await?;
-        tracing::warn!(target: "audit", by = caller.name(), "removed shard {shard} by force");
-        self.repair_shards(caller).await
+            self.rpc
+                .call_shard(CATALOG_SHARD, &MemberCall::GiveUp { shard })
+                .await?;
+            tracing::warn!(target: "audit", by = caller.name(), "removed shard {shard} by force");
+            self.repair_shards(caller).await
+        })
     }
 }

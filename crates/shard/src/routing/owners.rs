@@ -11,6 +11,7 @@ use firn_engine::Namespace;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{NamespaceKind, ShardId, ShardState, ShardView, Span, SpanMap};
 use firn_replica::tasks;
+use firn_replica::transport::BoxFuture;
 use firn_replica::{NodeId, wire_struct};
 use firn_store::backend::find_namespace;
 use firn_store::backoff::Backoff;
@@ -118,19 +119,25 @@ impl Retry {
     ///
     /// # Errors
     /// Any other error is returned as it is, and this one once the request has timed out.
-    pub async fn reroute(&mut self, router: &Arc<Router>, error: Error) -> Result<()> {
-        if error.code != Code::WrongShard {
-            return Err(error);
-        }
-        if router.store.clock().monotonic() >= self.deadline || router.store.is_draining() {
-            let cause = "it does not answer, has no leader or is suspended, and no other shard owns the key";
-            let shard = router.unreachable_shards().first().copied();
-            return Err(shard.map_or(error, |shard| unavailable(shard, cause)));
-        }
-        let changed = router.routes_changed.notified();
-        router.refresh_routes();
-        let _ = timeout(self.backoff.next_delay(), changed).await;
-        Ok(())
+    pub fn reroute<'a>(
+        &'a mut self,
+        router: &'a Arc<Router>,
+        error: Error,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if error.code != Code::WrongShard {
+                return Err(error);
+            }
+            if router.store.clock().monotonic() >= self.deadline || router.store.is_draining() {
+                let cause = "it does not answer, has no leader or is suspended, and no other shard owns the key";
+                let shard = router.unreachable_shards().first().copied();
+                return Err(shard.map_or(error, |shard| unavailable(shard, cause)));
+            }
+            let changed = router.routes_changed.notified();
+            router.refresh_routes();
+            let _ = timeout(self.backoff.next_delay(), changed).await;
+            Ok(())
+        })
     }
 }
 

@@ -296,7 +296,9 @@ impl Router {
                 .await?;
             if users.is_some() {
                 let subkeys = subkey_namespace_name(namespace.id().0);
-                namespace = Box::pin(self.store.ensure_system_namespace(&subkeys))
+                namespace = self
+                    .store
+                    .ensure_system_namespace(&subkeys)
                     .await?
                     .namespace;
             }

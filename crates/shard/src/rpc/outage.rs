@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_replica::shard::ShardId;
+use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use tokio::time::{sleep, timeout};
 
@@ -66,23 +67,25 @@ impl Rpc {
     ///
     /// # Errors
     /// `no_leader` if it has been down for longer than a request waits, and still is.
-    pub async fn require_shard_up(&self, shard: ShardId) -> Result<()> {
-        let Some(outage) = self.outage_of(shard) else {
-            return Ok(());
-        };
-        let cause = match timeout(PROBE_TIMEOUT, Box::pin(self.probe(shard))).await {
-            Ok(Ok(())) => {
-                self.observe_shard(shard, true);
+    pub fn require_shard_up(&self, shard: ShardId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Some(outage) = self.outage_of(shard) else {
                 return Ok(());
-            }
-            Ok(Err(error)) => error.detail,
-            Err(_) => "it does not answer".to_owned(),
-        };
-        let seconds = outage.as_secs();
-        let cause = format!(
-            "{cause}; it has been down for {seconds} s, and serves again when a majority of its nodes is reachable"
-        );
-        Err(unavailable(shard, &cause))
+            };
+            let cause = match timeout(PROBE_TIMEOUT, Box::pin(self.probe(shard))).await {
+                Ok(Ok(())) => {
+                    self.observe_shard(shard, true);
+                    return Ok(());
+                }
+                Ok(Err(error)) => error.detail,
+                Err(_) => "it does not answer".to_owned(),
+            };
+            let seconds = outage.as_secs();
+            let cause = format!(
+                "{cause}; it has been down for {seconds} s, and serves again when a majority of its nodes is reachable"
+            );
+            Err(unavailable(shard, &cause))
+        })
     }
 
     async fn probe(&self, shard: ShardId) -> Result<()> {

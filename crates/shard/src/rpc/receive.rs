@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 
 use crate::rpc::Rpc;
@@ -20,11 +21,13 @@ impl Rpc {
     }
 
     /// Serves a call from another node of the store. `None` means that its outcome is unknown.
-    pub async fn handle_shard_call(&self, request: Bytes) -> Option<Bytes> {
-        let answer = self.answer_call(&request).await;
-        answer
-            .unwrap_or_else(|refusal| self.encode_error(refusal))
-            .map(Bytes::from)
+    pub fn handle_shard_call(&self, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let answer = self.answer_call(&request).await;
+            answer
+                .unwrap_or_else(|refusal| self.encode_error(refusal))
+                .map(Bytes::from)
+        })
     }
 
     /// The response to a call that was served, or the reason for refusing it.

@@ -15,6 +15,7 @@ use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::{Blocker, ShardView};
+use firn_replica::transport::BoxFuture;
 use firn_replica::wire::{Reader, Wire};
 use firn_store::backend::cold::try_read;
 use firn_store::backend::{Consistency, read_error};
@@ -74,22 +75,24 @@ impl Serve for GetCall {
 
 impl Scanner {
     /// Reads a string or a document from whichever shard owns it. The caller has checked permissions.
-    pub async fn get_from_owner(
-        &self,
-        name: &str,
+    pub fn get_from_owner<'a>(
+        &'a self,
+        name: &'a str,
         key: Bytes,
         consistency: Consistency,
-    ) -> Result<Option<Content>> {
-        let mut retry = None;
-        loop {
-            match self.try_get(name, &key, consistency).await {
-                Ok(entry) => return Ok(entry),
-                Err(error) => {
-                    let retry = retry.get_or_insert_with(|| Retry::new(&self.router));
-                    retry.reroute(&self.router, error).await?;
+    ) -> BoxFuture<'a, Result<Option<Content>>> {
+        Box::pin(async move {
+            let mut retry = None;
+            loop {
+                match self.try_get(name, &key, consistency).await {
+                    Ok(entry) => return Ok(entry),
+                    Err(error) => {
+                        let retry = retry.get_or_insert_with(|| Retry::new(&self.router));
+                        retry.reroute(&self.router, error).await?;
+                    }
                 }
             }
-        }
+        })
     }
 
     async fn try_get(
@@ -146,7 +149,7 @@ impl Scanner {
                 && !planted::is(Bug::ReaderIgnoresIntent)
             {
                 let deadline = self.store.clock().monotonic() + self.members.request_timeout();
-                Box::pin(self.committer.wait_for_unlock(&lock, deadline)).await?;
+                self.committer.wait_for_unlock(&lock, deadline).await?;
                 view = self.members.shard_view()?;
             }
             if !early

@@ -17,6 +17,7 @@ use firn_redis::storage::type_name;
 use firn_redis::wire::chunk::KeyValue;
 use firn_replica::shard::{Blocker, ShardId, Span, TxnId};
 use firn_replica::tasks::try_join_all;
+use firn_replica::transport::BoxFuture;
 use firn_replica::{wire_enum, wire_struct};
 use firn_store::backend::Consistency;
 use firn_store::backend::cold::{Depth, read_overlapped};
@@ -176,24 +177,24 @@ impl Scanner {
     ///
     /// # Errors
     /// Namespace not found, a shard is unavailable, or the keys and values exceed `limits.body_bytes`.
-    pub async fn read_keys_over_shards(
-        self: &Arc<Self>,
-        namespace: &str,
+    pub fn read_keys_over_shards<'a>(
+        self: &'a Arc<Self>,
+        namespace: &'a str,
         keys: Vec<Bytes>,
         consistency: Consistency,
-    ) -> Result<Vec<Option<KeyValue>>> {
-        self.read_keys(namespace, keys, (consistency, true)).await
+    ) -> BoxFuture<'a, Result<Vec<Option<KeyValue>>>> {
+        Box::pin(async move { self.read_keys(namespace, keys, (consistency, true)).await })
     }
 
     /// Like [`Scanner::read_keys_over_shards`], but may leave out the bytes of strings, and may report a string as
     /// typed.
-    pub async fn read_metadata_over_shards(
-        self: &Arc<Self>,
-        namespace: &str,
+    pub fn read_metadata_over_shards<'a>(
+        self: &'a Arc<Self>,
+        namespace: &'a str,
         keys: Vec<Bytes>,
         consistency: Consistency,
-    ) -> Result<Vec<Option<KeyValue>>> {
-        self.read_keys(namespace, keys, (consistency, false)).await
+    ) -> BoxFuture<'a, Result<Vec<Option<KeyValue>>>> {
+        Box::pin(async move { self.read_keys(namespace, keys, (consistency, false)).await })
     }
 
     async fn read_keys(

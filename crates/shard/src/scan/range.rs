@@ -158,14 +158,19 @@ impl ChunkSource for PinReader {
 
 impl Scanner {
     /// Finds the entries of a scan on a sharded store. The caller has checked permissions.
-    pub async fn scan_shards(self: &Arc<Self>, scan: &ShardedScan) -> Result<ShardedEntries> {
-        let mut retry = Retry::new(&self.router);
-        loop {
-            match self.try_scan(scan, retry.deadline).await {
-                Ok(entries) => return Ok(entries),
-                Err(error) => retry.restart(self, error).await?,
+    pub fn scan_shards<'a>(
+        self: &'a Arc<Self>,
+        scan: &'a ShardedScan,
+    ) -> BoxFuture<'a, Result<ShardedEntries>> {
+        Box::pin(async move {
+            let mut retry = Retry::new(&self.router);
+            loop {
+                match self.try_scan(scan, retry.deadline).await {
+                    Ok(entries) => return Ok(entries),
+                    Err(error) => retry.restart(self, error).await?,
+                }
             }
-        }
+        })
     }
 
     async fn try_scan(

@@ -8,6 +8,7 @@ use std::time::Duration;
 use firn_redis::search::{Outcome, Source, Task, Unfinished};
 use firn_replica::shard::{Span, SpanMap, TxnId};
 use firn_replica::tasks::try_join_all;
+use firn_replica::transport::BoxFuture;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
 
@@ -100,18 +101,20 @@ impl Scanner {
     ///
     /// # Errors
     /// A shard is unavailable, or the search has failed in one.
-    pub async fn search_over_shards(
-        self: &Arc<Self>,
-        task: &Task,
+    pub fn search_over_shards<'a>(
+        self: &'a Arc<Self>,
+        task: &'a Task,
         level: Consistency,
-    ) -> Result<Vec<Outcome>> {
-        let mut retry = Retry::new(&self.router);
-        loop {
-            match Box::pin(self.try_search(task, level, retry.deadline)).await {
-                Ok(outcomes) => return Ok(outcomes),
-                Err(error) => retry.restart(self, error).await?,
+    ) -> BoxFuture<'a, Result<Vec<Outcome>>> {
+        Box::pin(async move {
+            let mut retry = Retry::new(&self.router);
+            loop {
+                match Box::pin(self.try_search(task, level, retry.deadline)).await {
+                    Ok(outcomes) => return Ok(outcomes),
+                    Err(error) => retry.restart(self, error).await?,
+                }
             }
-        }
+        })
     }
 
     async fn try_search(

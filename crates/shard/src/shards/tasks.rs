@@ -129,16 +129,18 @@ impl Shards {
 
     /// Sends other nodes elsewhere, and lets their calls, scans and watches on this node finish, for at most
     /// `time_limit`. Call it after the node has handed over its leadership, and before its connections close.
-    pub async fn finish_shard_calls(&self, time_limit: Duration) {
-        let calls = async {
-            self.rpc.finish_calls().await;
-            self.scanner.let_readers_finish().await;
-        };
-        let watches = self.watcher.let_shard_watches_finish();
-        let (finished, ()) = tokio::join!(biased; timeout(time_limit, calls), watches);
-        if finished.is_err() {
-            tracing::warn!("aborting requests of other shards that are still running");
-        }
+    pub fn finish_shard_calls(&self, time_limit: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let calls = async {
+                self.rpc.finish_calls().await;
+                self.scanner.let_readers_finish().await;
+            };
+            let watches = self.watcher.let_shard_watches_finish();
+            let (finished, ()) = tokio::join!(biased; timeout(time_limit, calls), watches);
+            if finished.is_err() {
+                tracing::warn!("aborting requests of other shards that are still running");
+            }
+        })
     }
 
     async fn repeat(&self, task: &Task) -> Result<()> {

@@ -15,6 +15,7 @@ use firn_replica::shard::rows::{
 };
 use firn_replica::shard::types::CatalogVersion;
 use firn_replica::shard::{Blocker, Piece, ShardId, Span};
+use firn_replica::transport::BoxFuture;
 use firn_replica::wire::{self, Wire};
 use firn_replica::{wire_enum, wire_struct};
 use firn_store::backend::is_system;
@@ -333,11 +334,13 @@ impl ChangesCall {
 
 impl Watcher {
     /// Gives the watches that read this node's changefeed the time to reach its end. Call it before the node stops.
-    pub async fn let_shard_watches_finish(&self) {
-        let served_at = *self.served_at.lock();
-        if served_at.is_some_and(|at| self.store.clock().monotonic() < at + 2 * MAX_WAIT) {
-            sleep(LAST_READ).await;
-        }
+    pub fn let_shard_watches_finish(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let served_at = *self.served_at.lock();
+            if served_at.is_some_and(|at| self.store.clock().monotonic() < at + 2 * MAX_WAIT) {
+                sleep(LAST_READ).await;
+            }
+        })
     }
 
     async fn read_page(
@@ -364,23 +367,29 @@ impl Watcher {
     ///
     /// # Errors
     /// As `Rpc::call_node`; `version_too_old`.
-    pub async fn fetch_changes(&self, shard: ShardId, mut call: ChangesCall) -> Result<ChangePage> {
-        let may_wait = matches!(call.mode, Mode::Wait);
-        let permit = may_wait.then(|| self.waits.try_acquire());
-        if matches!(permit, Some(Err(_))) {
-            sleep(POLL_INTERVAL).await;
-            call.mode = Mode::Applied;
-        }
-        let too_old = match self.rpc.try_shard(shard, &call).await {
-            Err(error) if error.code == Code::VersionTooOld => error,
-            answer => return answer.map(|(_, page)| page),
-        };
-        for peer in self.rpc.members_of(shard)? {
-            if let Ok(page) = self.rpc.call_node(&peer, &call).await {
-                return Ok(page);
+    pub fn fetch_changes(
+        &self,
+        shard: ShardId,
+        mut call: ChangesCall,
+    ) -> BoxFuture<'_, Result<ChangePage>> {
+        Box::pin(async move {
+            let may_wait = matches!(call.mode, Mode::Wait);
+            let permit = may_wait.then(|| self.waits.try_acquire());
+            if matches!(permit, Some(Err(_))) {
+                sleep(POLL_INTERVAL).await;
+                call.mode = Mode::Applied;
             }
-        }
-        Err(too_old)
+            let too_old = match self.rpc.try_shard(shard, &call).await {
+                Err(error) if error.code == Code::VersionTooOld => error,
+                answer => return answer.map(|(_, page)| page),
+            };
+            for peer in self.rpc.members_of(shard)? {
+                if let Ok(page) = self.rpc.call_node(&peer, &call).await {
+                    return Ok(page);
+                }
+            }
+            Err(too_old)
+        })
     }
 }
 

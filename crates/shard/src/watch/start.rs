@@ -11,6 +11,7 @@ use std::sync::Arc;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, rows};
 use firn_replica::tasks::try_join_all;
+use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
 use firn_store::error::{Error, RETRY_SOON_MS, Result};
 
@@ -74,20 +75,22 @@ impl Serve for HeadCall {
 
 impl Watcher {
     /// A position after all acknowledged writes.
-    pub async fn current_token(&self) -> Result<Token> {
-        let mut before = BTreeMap::new();
-        let deadline = self.store.clock().monotonic() + self.members.request_timeout();
-        loop {
-            let (token, accepted) = self.read_heads().await?;
-            if accepted == before {
-                return Ok(token);
+    pub fn current_token(&self) -> BoxFuture<'_, Result<Token>> {
+        Box::pin(async move {
+            let mut before = BTreeMap::new();
+            let deadline = self.store.clock().monotonic() + self.members.request_timeout();
+            loop {
+                let (token, accepted) = self.read_heads().await?;
+                if accepted == before {
+                    return Ok(token);
+                }
+                if !before.is_empty() && self.store.clock().monotonic() >= deadline {
+                    let detail = "ranges move too fast to find a start for the watch; try again";
+                    return Err(Error::overloaded(detail, RETRY_SOON_MS));
+                }
+                before = accepted;
             }
-            if !before.is_empty() && self.store.clock().monotonic() >= deadline {
-                let detail = "ranges move too fast to find a start for the watch; try again";
-                return Err(Error::overloaded(detail, RETRY_SOON_MS));
-            }
-            before = accepted;
-        }
+        })
     }
 
     /// The positions of all shards, and the last `Accept` of those that have had one.

@@ -12,6 +12,7 @@ use firn_replica::Write;
 use firn_replica::planted::{
     Bug, {self},
 };
+use firn_replica::transport::BoxFuture;
 use tokio::time::timeout;
 
 use super::Backend;
@@ -55,11 +56,13 @@ impl Backend {
     }
 
     /// Tries to move the horizon past a deadline that [is overdue](Backend::is_overdue).
-    pub async fn expire_up_to(&self, deadline_ms: u64) {
-        if self.is_overdue(deadline_ms) {
-            // After a failure the key expires later.
-            let _ = timeout(MAX_ADVANCE_WAIT, self.advance_horizon()).await;
-        }
+    pub fn expire_up_to(&self, deadline_ms: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.is_overdue(deadline_ms) {
+                // After a failure the key expires later.
+                let _ = timeout(MAX_ADVANCE_WAIT, self.advance_horizon()).await;
+            }
+        })
     }
 
     /// In a cluster, commits an empty write and waits until this node has applied it.
@@ -72,11 +75,13 @@ impl Backend {
     }
 
     /// Tries to move the horizon past all deadlines up to `due_ms` that have come.
-    pub async fn expire_due_keys(&self, due_ms: u64) {
-        if let Some(node) = self.node() {
-            let due_ms = due_ms.min(node.next_entry_time_ms());
-            self.expire_up_to(due_ms).await;
-        }
+    pub fn expire_due_keys(&self, due_ms: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(node) = self.node() {
+                let due_ms = due_ms.min(node.next_entry_time_ms());
+                self.expire_up_to(due_ms).await;
+            }
+        })
     }
 
     /// Keeps the horizon from passing the present, for at most [`RETRY_LIMIT`]. It has no effect on a follower.

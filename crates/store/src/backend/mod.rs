@@ -211,7 +211,7 @@ impl Node for firn_replica::Node {
     }
 
     fn upgrade(&self, needed: u16) -> BoxFuture<'_, firn_replica::Result<u16>> {
-        Box::pin(self.upgrade_to(needed))
+        self.upgrade_to(needed)
     }
 
     fn can_forward(&self) -> bool {
@@ -227,7 +227,7 @@ impl Node for firn_replica::Node {
         message: Bytes,
         may_be_slow: bool,
     ) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>> {
-        Box::pin(self.forward(message, may_be_slow))
+        self.forward(message, may_be_slow)
     }
 
     fn register_call_handler(&self, serve: CallHandler) {
@@ -255,11 +255,11 @@ impl Node for firn_replica::Node {
     }
 
     fn hold_writes(&self) -> BoxFuture<'_, firn_replica::Result<WriteHold>> {
-        Box::pin(self.hold_writes())
+        self.hold_writes()
     }
 
     fn confirm_applied(&self) -> BoxFuture<'_, firn_replica::Result<()>> {
-        Box::pin(self.confirm_applied())
+        self.confirm_applied()
     }
 
     fn applied_time_ms(&self) -> u64 {

@@ -4,6 +4,7 @@
 use firn_api::code::Code;
 use firn_engine::options::MAX_NAMESPACE_BYTES;
 use firn_engine::{DEFAULT_NAMESPACE, Db, Error as EngineError};
+use firn_replica::transport::BoxFuture;
 use firn_replica::{Error as ReplicaError, Outcome, Write};
 use tokio::runtime::Handle;
 
@@ -14,15 +15,21 @@ use crate::pool::Pool;
 
 impl Backend {
     /// Creates a namespace. Returns `false` if it already exists.
-    pub async fn create_namespace(&self, pool: &Pool, name: &str) -> Result<bool> {
-        match self {
-            Self::Local { db, .. } => {
-                let db = db.clone();
-                let name = name.to_owned();
-                pool.run(move || create_local(&db, &name)).await?
+    pub fn create_namespace<'a>(
+        &'a self,
+        pool: &'a Pool,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            match self {
+                Self::Local { db, .. } => {
+                    let db = db.clone();
+                    let name = name.to_owned();
+                    pool.run(move || create_local(&db, &name)).await?
+                }
+                Self::Node(node) => create_replicated(&**node, name).await,
             }
-            Self::Node(node) => create_replicated(&**node, name).await,
-        }
+        })
     }
 
     /// Like `create_namespace`, for callers on the blocking pool.
@@ -34,15 +41,21 @@ impl Backend {
     }
 
     /// Drops a namespace with everything in it.
-    pub async fn drop_namespace(&self, pool: &Pool, name: &str) -> Result<()> {
-        match self {
-            Self::Local { db, .. } => {
-                let db = db.clone();
-                let name = name.to_owned();
-                Ok(pool.run(move || db.drop_namespace(&name)).await??)
+    pub fn drop_namespace<'a>(
+        &'a self,
+        pool: &'a Pool,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            match self {
+                Self::Local { db, .. } => {
+                    let db = db.clone();
+                    let name = name.to_owned();
+                    Ok(pool.run(move || db.drop_namespace(&name)).await??)
+                }
+                Self::Node(node) => drop_replicated(&**node, name).await,
             }
-            Self::Node(node) => drop_replicated(&**node, name).await,
-        }
+        })
     }
 
     /// Like `drop_namespace`, for callers on the blocking pool.

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{ReadSet, SeqNo};
+use firn_replica::transport::BoxFuture;
 use tokio::time::{sleep, timeout};
 
 use crate::backend::batch::Batch;
@@ -117,13 +118,15 @@ impl Store {
     ///
     /// # Errors
     /// `no_leader` without a quorum; `overloaded` if the cluster takes no writes, or after `limit`.
-    pub async fn wait_for_expiry(&self, time: ReadTime, limit: Duration) -> Result<()> {
-        // Boxed, because the future of every read would otherwise have room for the timers.
-        match Box::pin(timeout(limit, self.reach(time))).await {
-            Ok(Err(error)) if error.code == Code::DiskFull => Ok(()),
-            Ok(reached) => reached,
-            Err(_) => Err(timed_out(limit)),
-        }
+    pub fn wait_for_expiry(&self, time: ReadTime, limit: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            // Boxed, because the future of every read would otherwise have room for the timers.
+            match Box::pin(timeout(limit, self.reach(time))).await {
+                Ok(Err(error)) if error.code == Code::DiskFull => Ok(()),
+                Ok(reached) => reached,
+                Err(_) => Err(timed_out(limit)),
+            }
+        })
     }
 
     async fn reach(&self, time: ReadTime) -> Result<()> {
@@ -154,33 +157,35 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::wait_for_expiry`].
-    pub async fn expire_keys_of_conditions(&self, batch: &Batch) -> Result<()> {
-        // Every hold comes with a reservation, which only the leader knows.
-        if self.backend.is_leader() && !self.executor().reservations.any() {
-            return Ok(());
-        }
-        let db = self.engine().clone();
-        let conditions = batch.conditions().to_vec();
-        let read = move || {
-            let namespaces = db.namespaces();
-            let deadlines = conditions.iter().filter_map(|required| {
-                let namespace = namespaces.iter().find(|it| it.id() == required.namespace)?;
-                // The write reports a key that cannot be read.
-                let found = db.get_part(namespace, &required.key, SeqNo::ZERO, &|_| 0..0);
-                found.ok()??.entry.expires_at_ms
-            });
-            deadlines.min()
-        };
-        let is_point_read = batch.conditions().len() == 1;
-        let deadline_ms = if is_point_read && let Some(deadline_ms) = try_read(&read) {
-            deadline_ms
-        } else {
-            self.pool().run(read).await?
-        };
-        match self.overdue_at(deadline_ms, Consistency::Linearizable) {
-            Some(time) => self.wait_for_expiry(time, MAX_EXPIRY_WAIT).await,
-            None => Ok(()),
-        }
+    pub fn expire_keys_of_conditions<'a>(&'a self, batch: &'a Batch) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            // Every hold comes with a reservation, which only the leader knows.
+            if self.backend.is_leader() && !self.executor().reservations.any() {
+                return Ok(());
+            }
+            let db = self.engine().clone();
+            let conditions = batch.conditions().to_vec();
+            let read = move || {
+                let namespaces = db.namespaces();
+                let deadlines = conditions.iter().filter_map(|required| {
+                    let namespace = namespaces.iter().find(|it| it.id() == required.namespace)?;
+                    // The write reports a key that cannot be read.
+                    let found = db.get_part(namespace, &required.key, SeqNo::ZERO, &|_| 0..0);
+                    found.ok()??.entry.expires_at_ms
+                });
+                deadlines.min()
+            };
+            let is_point_read = batch.conditions().len() == 1;
+            let deadline_ms = if is_point_read && let Some(deadline_ms) = try_read(&read) {
+                deadline_ms
+            } else {
+                self.pool().run(read).await?
+            };
+            match self.overdue_at(deadline_ms, Consistency::Linearizable) {
+                Some(time) => self.wait_for_expiry(time, MAX_EXPIRY_WAIT).await,
+                None => Ok(()),
+            }
+        })
     }
 
     /// Whether a key that a snapshot has with this deadline has expired since, without having been written. A read that

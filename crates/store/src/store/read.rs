@@ -5,6 +5,7 @@ use std::ops::Bound;
 use firn_engine::{
     Db, Entry, EntryPart, Namespace, Scan, ScanOptions, SelectPart, SeqNo, Snapshot,
 };
+use firn_replica::transport::BoxFuture;
 
 use crate::access::Right;
 use crate::backend::{Consistency, ScopedNamespace, find_namespace, read_error};
@@ -117,25 +118,33 @@ impl Store {
     }
 
     /// Waits until this node knows a namespace that may be new, unless the read is `stale`.
-    pub async fn catch_up_with_namespace(&self, name: &str, level: Consistency) -> Result<()> {
-        if level != Consistency::Stale {
-            self.backend.namespace_to_write(name).await?;
-        }
-        Ok(())
+    pub fn catch_up_with_namespace<'a>(
+        &'a self,
+        name: &'a str,
+        level: Consistency,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if level != Consistency::Stale {
+                self.backend.namespace_to_write(name).await?;
+            }
+            Ok(())
+        })
     }
 
     /// Resolves once the store is sharded.
-    pub async fn became_sharded(&self) {
-        let Some(node) = self.backend.node() else {
-            return std::future::pending().await;
-        };
-        loop {
-            let changed = node.fence().changed();
-            if self.is_sharded() {
-                return;
+    pub fn became_sharded(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(node) = self.backend.node() else {
+                return std::future::pending().await;
+            };
+            loop {
+                let changed = node.fence().changed();
+                if self.is_sharded() {
+                    return;
+                }
+                changed.await;
             }
-            changed.await;
-        }
+        })
     }
 
     /// Reads the published state of a key, or its state at `at_least` if that is later. See

@@ -3,6 +3,7 @@
 use firn_api::code::Code;
 use firn_engine::{Condition, Durability, Entry};
 use firn_io::nowait::allow_waiting;
+use firn_replica::transport::BoxFuture;
 
 use crate::access::Scope;
 use crate::backend::batch::Batch;
@@ -88,12 +89,17 @@ impl Store {
     }
 
     /// The async variant of `create_system_namespace`.
-    pub async fn ensure_system_namespace(&self, name: &str) -> Result<ScopedNamespace> {
-        if let Some(found) = self.system_namespace(name)? {
-            return Ok(found);
-        }
-        self.backend.create_namespace(self.pool(), name).await?;
-        self.system_namespace(name)?.ok_or_else(dropped)
+    pub fn ensure_system_namespace<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<ScopedNamespace>> {
+        Box::pin(async move {
+            if let Some(found) = self.system_namespace(name)? {
+                return Ok(found);
+            }
+            self.backend.create_namespace(self.pool(), name).await?;
+            self.system_namespace(name)?.ok_or_else(dropped)
+        })
     }
 
     /// Upgrades the store to format version `version` before data that requires it is written. Blocks.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Entry, ScanOptions};
+use firn_replica::transport::BoxFuture;
 
 use crate::access::credential::{MARKER_PREFIX, Markers};
 use crate::access::user::decode;
@@ -49,21 +50,24 @@ impl Store {
     ///
     /// # Errors
     /// The wait timed out, or the server is shutting down.
-    pub async fn wait_for_users(&self) -> Result<()> {
-        let started_at = self.clock().monotonic();
-        while !self.access().is_loaded() {
-            if self.clock().monotonic().saturating_sub(started_at) > LOAD_TIMEOUT
-                || self.is_draining()
-            {
-                let detail = "this node has not loaded its users yet; retry when it has caught up";
-                return Err(Error {
-                    retry_after_ms: Some(RETRY_LATER_MS),
-                    ..Error::new(Code::NoLeader, detail)
-                });
+    pub fn wait_for_users(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let started_at = self.clock().monotonic();
+            while !self.access().is_loaded() {
+                if self.clock().monotonic().saturating_sub(started_at) > LOAD_TIMEOUT
+                    || self.is_draining()
+                {
+                    let detail =
+                        "this node has not loaded its users yet; retry when it has caught up";
+                    return Err(Error {
+                        retry_after_ms: Some(RETRY_LATER_MS),
+                        ..Error::new(Code::NoLeader, detail)
+                    });
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Reads the users from the local store, with the version of `changed` and the credential markers.

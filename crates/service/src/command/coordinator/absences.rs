@@ -14,6 +14,7 @@ use firn_api::code::Code;
 use firn_engine::{ReadSet, SeqNo};
 use firn_redis::Watched;
 use firn_replica::shard::{ShardId, ShardView, Span};
+use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
 use firn_shard::commit::ranges::{ScannedRange, ScannedRanges};
 use firn_shard::routing::owners::Retry;
@@ -153,30 +154,32 @@ impl Coordinator {
     ///
     /// # Errors
     /// Permission denied, key too large, or a shard is unavailable.
-    pub async fn watch_over_shards(
-        &self,
-        ns: &ScopedNamespace,
+    pub fn watch_over_shards<'a>(
+        &'a self,
+        ns: &'a ScopedNamespace,
         keys: Vec<Vec<u8>>,
-    ) -> Result<Vec<Watched>> {
-        let found = self.metadata_over_shards(ns, keys.clone()).await?;
-        let now_ms = self.store.time_ms();
-        let mut watched = Vec::with_capacity(keys.len());
-        let mut may_be_absent = Vec::with_capacity(keys.len());
-        for (key, found) in keys.into_iter().zip(found) {
-            let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-            may_be_absent.push(found.is_none_or(|(_, expires_at_ms)| is_due(expires_at_ms)));
-            let version = found.map(|(version, _)| version);
-            watched.push(Watched::new(ns.clone(), key, version));
-        }
-        let mut retry = Retry::new(&self.router);
-        loop {
-            let marked = watched.iter_mut().zip(&may_be_absent);
-            let absent = marked.filter_map(|(key, is_marked)| is_marked.then_some(key));
-            match self.record_absences(ns, absent.collect()).await {
-                Ok(()) => return Ok(watched),
-                Err(error) => retry.reroute(&self.router, error).await?,
+    ) -> BoxFuture<'a, Result<Vec<Watched>>> {
+        Box::pin(async move {
+            let found = self.metadata_over_shards(ns, keys.clone()).await?;
+            let now_ms = self.store.time_ms();
+            let mut watched = Vec::with_capacity(keys.len());
+            let mut may_be_absent = Vec::with_capacity(keys.len());
+            for (key, found) in keys.into_iter().zip(found) {
+                let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+                may_be_absent.push(found.is_none_or(|(_, expires_at_ms)| is_due(expires_at_ms)));
+                let version = found.map(|(version, _)| version);
+                watched.push(Watched::new(ns.clone(), key, version));
             }
-        }
+            let mut retry = Retry::new(&self.router);
+            loop {
+                let marked = watched.iter_mut().zip(&may_be_absent);
+                let absent = marked.filter_map(|(key, is_marked)| is_marked.then_some(key));
+                match self.record_absences(ns, absent.collect()).await {
+                    Ok(()) => return Ok(watched),
+                    Err(error) => retry.reroute(&self.router, error).await?,
+                }
+            }
+        })
     }
 
     /// Reads keys again that are absent or due to expire, and notes the versions of their shards.
@@ -265,13 +268,15 @@ impl Coordinator {
     ///
     /// # Errors
     /// Permission denied, key too large, or a shard is unavailable.
-    pub async fn versions_over_shards(
-        &self,
-        ns: &ScopedNamespace,
+    pub fn versions_over_shards<'a>(
+        &'a self,
+        ns: &'a ScopedNamespace,
         keys: Vec<Vec<u8>>,
-    ) -> Result<Vec<Option<SeqNo>>> {
-        let found = self.metadata_over_shards(ns, keys).await?.into_iter();
-        Ok(found.map(|found| Some(found?.0)).collect())
+    ) -> BoxFuture<'a, Result<Vec<Option<SeqNo>>>> {
+        Box::pin(async move {
+            let found = self.metadata_over_shards(ns, keys).await?.into_iter();
+            Ok(found.map(|found| Some(found?.0)).collect())
+        })
     }
 
     /// The version and the expiry of each key that exists.

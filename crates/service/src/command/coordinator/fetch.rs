@@ -144,7 +144,7 @@ impl Reads {
         if let Some(&known) = self.offsets_ms.lock().get(&shard) {
             return Ok(known);
         }
-        let clocks = Box::pin(self.coordinator.agreement.clocks_of(shard)).await?;
+        let clocks = self.coordinator.agreement.clocks_of(shard).await?;
         let offset_ms = clocks.map_or(0, |clocks| clocks.time_ahead_of(&self.own_clocks));
         Ok(*self.offsets_ms.lock().entry(shard).or_insert(offset_ms))
     }
@@ -348,7 +348,10 @@ impl Reads {
             if entries.iter().flatten().any(|stored| stored.is_typed) {
                 // The write set files subkeys under this node's namespace for them.
                 let subkeys = subkey_namespace_name(ns.id());
-                Box::pin(self.coordinator.store.ensure_system_namespace(&subkeys)).await?;
+                self.coordinator
+                    .store
+                    .ensure_system_namespace(&subkeys)
+                    .await?;
             }
             for stored in entries.iter_mut().flatten() {
                 if let Some(at_ms) = &mut stored.expires_at_ms {

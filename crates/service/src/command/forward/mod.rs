@@ -21,6 +21,7 @@ use firn_redis::request::multi::CommandList;
 use firn_redis::request::{AttemptResult, CommandRequest, CommandResponse, Delivery, Form};
 use firn_redis::{Redis, wire};
 use firn_replica::receipts::SETTLE_LIMIT;
+use firn_replica::transport::BoxFuture;
 use firn_store::Store;
 use firn_store::access::Caller;
 use firn_store::backend::Node;
@@ -101,7 +102,8 @@ impl Forwarder {
         let mut lost_tries = 0;
         while lost_tries < MAX_LOST_TRIES {
             let answer = if prefers_leader && let Some(node) = self.store.backend.follower() {
-                Box::pin(self.forward(caller, &**node, request, unblock, &mut lost_tries)).await
+                self.forward(caller, &**node, request, unblock, &mut lost_tries)
+                    .await
             } else {
                 self.redis
                     .execute_here(caller, request, origin, unblock)
@@ -130,66 +132,69 @@ impl Forwarder {
     }
 
     /// Makes one try, and settles it if its answer is lost. `None` means that it has had no effect, and never will.
-    async fn forward(
-        &self,
-        caller: &Caller,
-        node: &dyn Node,
-        request: &Arc<CommandRequest>,
-        unblock: &Unblock,
-        lost_tries: &mut u32,
-    ) -> AttemptResult {
-        let slot = self.slots.take();
-        let can_dedup = node.db().format_level() >= dedup::FORMAT_VERSION;
-        let delivery = Delivery {
-            id: can_dedup.then(|| slot.request_id(|| self.store.random())),
-            is_version_1: self.now_ms() < self.old_leader_until_ms.load(Ordering::Relaxed),
-            ..Delivery::default()
-        };
-        let sendable = if delivery.is_version_1 {
-            self.for_old_leader(caller, request)
-        } else {
-            Some(Arc::clone(request))
-        };
-        let sent = sendable.as_ref().unwrap_or(request);
-        let has_script = sent.commands.scripts().next().is_some();
-        let script_term = has_script.then(|| node.status().term);
-        let sent_at = self.store.clock().monotonic();
-        let tried = if sendable.is_some()
-            && let Some(tried) = self.try_leader(caller, node, sent, delivery, unblock).await
-        {
-            tried
-        } else {
-            self.try_here(caller, sent, delivery, unblock).await
-        };
-        let answer = match (tried, delivery.id) {
-            (Tried::Ended(answer), _) => answer,
-            (Tried::Lost(unknown), None) => Err(unknown.into()),
-            (Tried::Lost(unknown), Some(id)) => {
-                let response = Box::pin(self.settle(caller, node, sent, id, unblock)).await?;
-                if is_withdrawal(&response) {
-                    let may_have_expired = self.store.clock().monotonic() >= sent_at + SETTLE_LIMIT;
-                    if may_have_expired || has_script && unblock.is_set() {
-                        return Err(unknown.into());
+    fn forward<'a>(
+        &'a self,
+        caller: &'a Caller,
+        node: &'a dyn Node,
+        request: &'a Arc<CommandRequest>,
+        unblock: &'a Unblock,
+        lost_tries: &'a mut u32,
+    ) -> BoxFuture<'a, AttemptResult> {
+        Box::pin(async move {
+            let slot = self.slots.take();
+            let can_dedup = node.db().format_level() >= dedup::FORMAT_VERSION;
+            let delivery = Delivery {
+                id: can_dedup.then(|| slot.request_id(|| self.store.random())),
+                is_version_1: self.now_ms() < self.old_leader_until_ms.load(Ordering::Relaxed),
+                ..Delivery::default()
+            };
+            let sendable = if delivery.is_version_1 {
+                self.for_old_leader(caller, request)
+            } else {
+                Some(Arc::clone(request))
+            };
+            let sent = sendable.as_ref().unwrap_or(request);
+            let has_script = sent.commands.scripts().next().is_some();
+            let script_term = has_script.then(|| node.status().term);
+            let sent_at = self.store.clock().monotonic();
+            let tried = if sendable.is_some()
+                && let Some(tried) = self.try_leader(caller, node, sent, delivery, unblock).await
+            {
+                tried
+            } else {
+                self.try_here(caller, sent, delivery, unblock).await
+            };
+            let answer = match (tried, delivery.id) {
+                (Tried::Ended(answer), _) => answer,
+                (Tried::Lost(unknown), None) => Err(unknown.into()),
+                (Tried::Lost(unknown), Some(id)) => {
+                    let response = Box::pin(self.settle(caller, node, sent, id, unblock)).await?;
+                    if is_withdrawal(&response) {
+                        let may_have_expired =
+                            self.store.clock().monotonic() >= sent_at + SETTLE_LIMIT;
+                        if may_have_expired || has_script && unblock.is_set() {
+                            return Err(unknown.into());
+                        }
+                        if script_term.is_some_and(|term| term != node.status().term) {
+                            self.require_safe_retry(sent)?;
+                        }
+                        *lost_tries += 1;
+                        // The front end repeats a blocking command, with the rest of its timeout.
+                        return Ok(sent.may_wait().then_some(response));
                     }
-                    if script_term.is_some_and(|term| term != node.status().term) {
-                        self.require_safe_retry(sent)?;
-                    }
-                    *lost_tries += 1;
-                    // The front end repeats a blocking command, with the rest of its timeout.
-                    return Ok(sent.may_wait().then_some(response));
+                    Ok(Some(response))
                 }
-                Ok(Some(response))
+            };
+            if let Ok(Some(response)) = &answer
+                && !response.is_aborted
+                && response.db != request.db
+            {
+                // Catch up, because this node may not know the selected database yet. Ignore errors: the request is
+                // applied, and an error would make the client repeat it.
+                let _ = self.store.read_barrier(false, response.index).await;
             }
-        };
-        if let Ok(Some(response)) = &answer
-            && !response.is_aborted
-            && response.db != request.db
-        {
-            // Catch up, because this node may not know the selected database yet. Ignore errors: the request is
-            // applied, and an error would make the client repeat it.
-            let _ = self.store.read_barrier(false, response.index).await;
-        }
-        as_answer_to(request, sent, answer)
+            as_answer_to(request, sent, answer)
+        })
     }
 
     fn now_ms(&self) -> u64 {

@@ -63,7 +63,7 @@ impl ConnectionContext {
             }
         }
         let committer = &self.service.shards().committer;
-        let commit = match Box::pin(committer.write_to_shards(std::mem::take(kept))).await? {
+        let commit = match committer.write_to_shards(std::mem::take(kept)).await? {
             Versions::Consecutive(commit) => commit,
             Versions::ByOperation(_) => Commit {
                 first: SeqNo::ZERO,

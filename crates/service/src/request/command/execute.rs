@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::request::{CommandRequest, CommandResponse};
+use firn_replica::transport::BoxFuture;
 use firn_store::waiting::as_write;
 
 use crate::service::{Core, Service};
@@ -63,30 +64,33 @@ impl Service {
                 answer => return answer,
             }
         }
-        Box::pin(self.execute_sharded(request, unblock)).await
+        self.execute_sharded(request, unblock).await
     }
 
-    async fn execute_sharded(
-        &self,
-        request: &Arc<CommandRequest>,
-        unblock: &Unblock,
-    ) -> Result<CommandResponse, CommandError> {
-        let caller = self.caller();
-        let waiters = &self.inner.waiters;
-        if let Some(blocking) = request.blocking
-            && let (Some(command), args) = request.commands.get(0)
-            && request.may_wait()
-        {
-            let tries = waiters.try_until_served(caller, request, command, args, blocking, unblock);
-            return Box::pin(tries).await;
-        }
-        let shortened = waiters.up_to_awaited_write(request);
-        let request = shortened.as_ref().unwrap_or(request);
-        let announced = waiters.before_writes(request).await;
-        let router = &self.inner.command_router;
-        let response = router.execute_over_shards(caller, request, unblock).await?;
-        waiters.after_writes(request, &response, announced).await;
-        Ok(response)
+    fn execute_sharded<'a>(
+        &'a self,
+        request: &'a Arc<CommandRequest>,
+        unblock: &'a Unblock,
+    ) -> BoxFuture<'a, Result<CommandResponse, CommandError>> {
+        Box::pin(async move {
+            let caller = self.caller();
+            let waiters = &self.inner.waiters;
+            if let Some(blocking) = request.blocking
+                && let (Some(command), args) = request.commands.get(0)
+                && request.may_wait()
+            {
+                let tries =
+                    waiters.try_until_served(caller, request, command, args, blocking, unblock);
+                return Box::pin(tries).await;
+            }
+            let shortened = waiters.up_to_awaited_write(request);
+            let request = shortened.as_ref().unwrap_or(request);
+            let announced = waiters.before_writes(request).await;
+            let router = &self.inner.command_router;
+            let response = router.execute_over_shards(caller, request, unblock).await?;
+            waiters.after_writes(request, &response, announced).await;
+            Ok(response)
+        })
     }
 }
 

@@ -13,6 +13,7 @@ use firn_engine::types::NamespaceId;
 use firn_engine::{Durability, ScanOptions};
 use firn_redis::storage::gc::Custody;
 use firn_redis::storage::ttl_index;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::{Caller, Scope};
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::Batch;
@@ -49,50 +50,52 @@ impl Core {
     ///
     /// # Errors
     /// The store cannot read or write.
-    pub async fn expire_fields(&self) -> Result<bool> {
-        if !self.store().backend.is_leader() {
-            return Ok(false);
-        }
-        let core = self.clone();
-        let all = self.store().blocking(move || core.find_expired()).await?;
-        let mut is_full = false;
-        for expired in all {
-            let mut commands = Vec::new();
-            let mut entries = Vec::new();
-            for (key, mut hash) in expired.hashes {
-                let mut words = vec![b"firn.hpurge".to_vec(), key];
-                words.append(&mut hash.fields);
-                commands.push(words);
-                entries.push(hash.entries);
+    pub fn expire_fields(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            if !self.store().backend.is_leader() {
+                return Ok(false);
             }
-            let mut batch = Batch::default();
-            let service = self.serve(Caller::UNRESTRICTED);
-            // Each chunk is one transaction.
-            let chunks = commands.chunks(HASHES_PER_TXN);
-            for (commands, entries) in chunks.zip(entries.chunks(HASHES_PER_TXN)) {
-                match service.command(&expired.namespace, commands).await {
-                    // A key has moved since the scan. The next pass leaves it out.
-                    Err(error) if error.is_fenced() => continue,
-                    Err(error) if error.is_server_error() => return Err(error),
-                    // Ignore client errors: a key may hold another type by now.
-                    _ => {}
+            let core = self.clone();
+            let all = self.store().blocking(move || core.find_expired()).await?;
+            let mut is_full = false;
+            for expired in all {
+                let mut commands = Vec::new();
+                let mut entries = Vec::new();
+                for (key, mut hash) in expired.hashes {
+                    let mut words = vec![b"firn.hpurge".to_vec(), key];
+                    words.append(&mut hash.fields);
+                    commands.push(words);
+                    entries.push(hash.entries);
                 }
-                // By the time of another leader, the fields may not have expired yet.
-                if !self.store().backend.is_leader() {
-                    return Ok(false);
+                let mut batch = Batch::default();
+                let service = self.serve(Caller::UNRESTRICTED);
+                // Each chunk is one transaction.
+                let chunks = commands.chunks(HASHES_PER_TXN);
+                for (commands, entries) in chunks.zip(entries.chunks(HASHES_PER_TXN)) {
+                    match service.command(&expired.namespace, commands).await {
+                        // A key has moved since the scan. The next pass leaves it out.
+                        Err(error) if error.is_fenced() => continue,
+                        Err(error) if error.is_server_error() => return Err(error),
+                        // Ignore client errors: a key may hold another type by now.
+                        _ => {}
+                    }
+                    // By the time of another leader, the fields may not have expired yet.
+                    if !self.store().backend.is_leader() {
+                        return Ok(false);
+                    }
+                    for entry in entries.iter().flatten() {
+                        batch.delete(&expired.subkeys, entry)?;
+                    }
                 }
-                for entry in entries.iter().flatten() {
-                    batch.delete(&expired.subkeys, entry)?;
+                if !batch.is_empty() {
+                    is_full |= expired.count == BATCH_SIZE;
+                    let core = self.clone();
+                    let submit = move || core.store().submit(&mut batch, Durability::Buffered);
+                    self.store().blocking(submit).await?.acked().await?.commit?;
                 }
             }
-            if !batch.is_empty() {
-                is_full |= expired.count == BATCH_SIZE;
-                let core = self.clone();
-                let submit = move || core.store().submit(&mut batch, Durability::Buffered);
-                self.store().blocking(submit).await?.acked().await?.commit?;
-            }
-        }
-        Ok(is_full)
+            Ok(is_full)
+        })
     }
 
     fn find_expired(&self) -> Result<Vec<ExpiredFields>> {

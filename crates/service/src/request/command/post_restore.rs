@@ -7,6 +7,7 @@ use firn_engine::types::NamespaceId;
 use firn_engine::{Error as EngineError, ScanOptions};
 use firn_redis::import;
 use firn_redis::storage::ttl_index;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::{Caller, USERS};
 use firn_store::dedup::REPLY_NAMESPACE;
 use firn_store::error::{Error, Result};
@@ -25,58 +26,60 @@ impl Core {
     ///
     /// # Errors
     /// The store cannot read or write.
-    pub async fn post_restore(&self, by_ms: i64, with_users: bool) -> Result<bool> {
-        let db = self.store().engine().clone();
-        let has_users = db.namespace(USERS).is_ok();
-        for name in [
-            Some(REPLY_NAMESPACE),
-            Some(import::NAMESPACE),
-            (!with_users).then_some(USERS),
-        ] {
-            match name.map_or(Ok(()), |name| db.drop_namespace(name)) {
-                Err(EngineError::NamespaceNotFound(_)) => {}
-                dropped => dropped?,
-            }
-        }
-        let namespaces = db.namespaces();
-        for subkeys in &namespaces {
-            let id = owner_of_subkey_namespace(subkeys.name()).map(NamespaceId);
-            let Some(owner) = namespaces.iter().find(|ns| Some(ns.id()) == id) else {
-                continue;
-            };
-            let (start, end) = ttl_index::before(u64::MAX);
-            // The scan reads a snapshot, so it does not see the index entries that this loop writes.
-            let mut scan = db.scan(
-                subkeys,
-                ScanOptions {
-                    start,
-                    end,
-                    ..ScanOptions::all()
-                },
-            )?;
-            let mut fields = BTreeMap::<_, Vec<_>>::new();
-            let mut count = 0;
-            loop {
-                let has_more = scan.next()?;
-                if has_more
-                    && let Some(at_ms) = ttl_index::expiry_ms(scan.key())
-                    && let Some((key, field)) = ttl_index::read(scan.key(), scan.value())
-                {
-                    let same = fields.entry((key.to_vec(), at_ms)).or_default();
-                    same.push(field.to_vec());
-                    count += 1;
-                }
-                if count == BATCH_SIZE || !has_more {
-                    self.shift_expiry(owner.name(), std::mem::take(&mut fields), by_ms)
-                        .await?;
-                    count = 0;
-                }
-                if !has_more {
-                    break;
+    pub fn post_restore(&self, by_ms: i64, with_users: bool) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let db = self.store().engine().clone();
+            let has_users = db.namespace(USERS).is_ok();
+            for name in [
+                Some(REPLY_NAMESPACE),
+                Some(import::NAMESPACE),
+                (!with_users).then_some(USERS),
+            ] {
+                match name.map_or(Ok(()), |name| db.drop_namespace(name)) {
+                    Err(EngineError::NamespaceNotFound(_)) => {}
+                    dropped => dropped?,
                 }
             }
-        }
-        Ok(has_users)
+            let namespaces = db.namespaces();
+            for subkeys in &namespaces {
+                let id = owner_of_subkey_namespace(subkeys.name()).map(NamespaceId);
+                let Some(owner) = namespaces.iter().find(|ns| Some(ns.id()) == id) else {
+                    continue;
+                };
+                let (start, end) = ttl_index::before(u64::MAX);
+                // The scan reads a snapshot, so it does not see the index entries that this loop writes.
+                let mut scan = db.scan(
+                    subkeys,
+                    ScanOptions {
+                        start,
+                        end,
+                        ..ScanOptions::all()
+                    },
+                )?;
+                let mut fields = BTreeMap::<_, Vec<_>>::new();
+                let mut count = 0;
+                loop {
+                    let has_more = scan.next()?;
+                    if has_more
+                        && let Some(at_ms) = ttl_index::expiry_ms(scan.key())
+                        && let Some((key, field)) = ttl_index::read(scan.key(), scan.value())
+                    {
+                        let same = fields.entry((key.to_vec(), at_ms)).or_default();
+                        same.push(field.to_vec());
+                        count += 1;
+                    }
+                    if count == BATCH_SIZE || !has_more {
+                        self.shift_expiry(owner.name(), std::mem::take(&mut fields), by_ms)
+                            .await?;
+                        count = 0;
+                    }
+                    if !has_more {
+                        break;
+                    }
+                }
+            }
+            Ok(has_users)
+        })
     }
 
     async fn shift_expiry(

@@ -101,7 +101,7 @@ impl Core {
         }
         let core = self.clone();
         let task = tasks::spawn_on(
-            &runtime,
+            runtime,
             async move { core.answer(&message, &unblock).await },
         );
         let wait = waiting.map(|id| RemoteWait {

@@ -12,6 +12,7 @@ use firn_redis::request::multi::CommandList;
 use firn_redis::syntax::args::ArgBuffer;
 use firn_redis::table::COMMANDS;
 use firn_replica::tasks;
+use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 
 use crate::service::Service;
@@ -109,8 +110,12 @@ impl Service {
     /// # Errors
     /// A command is unknown, is a connection or server command, has the wrong arity or is not permitted; a single
     /// command fails; or the store cannot read or write.
-    pub async fn command(&self, namespace: &str, commands: &[Vec<Vec<u8>>]) -> Result<Vec<Reply>> {
-        self.command_with(namespace, commands, None).await
+    pub fn command<'a>(
+        &'a self,
+        namespace: &'a str,
+        commands: &'a [Vec<Vec<u8>>],
+    ) -> BoxFuture<'a, Result<Vec<Reply>>> {
+        Box::pin(async move { self.command_with(namespace, commands, None).await })
     }
 
     /// Like [`Service::command`]. `None` stands for the server's default durability.

@@ -277,7 +277,7 @@ impl Index {
             index: Arc::downgrade(&index),
             watch,
         };
-        tasks::spawn_on(&runtime, dispatcher.run(pool.clone(), dropped));
+        tasks::spawn_on(runtime, dispatcher.run(pool.clone(), dropped));
         index
     }
 }
