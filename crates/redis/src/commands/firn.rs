@@ -85,7 +85,7 @@ pub(crate) fn page(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut found: Vec<PageEntry> = Vec::new();
     let mut bytes = 0;
     let mut more = false;
-    scan_range(s, &ns, bounds, page.reverse, page.keys_only, |entry| {
+    scan_range(s, &ns, bounds, page.reverse, page.keys_only, &mut |entry| {
         let value = entry.value.unwrap_or_default();
         let string = is_segmented(value, entry.is_typed)
             .then(|| Segmented::decode(entry.key, value, None).ok_or(DAMAGED))

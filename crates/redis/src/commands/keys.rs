@@ -444,7 +444,7 @@ pub(crate) fn scan_range(
     bounds: Bounds,
     reverse: bool,
     keys_only: bool,
-    mut visit: impl FnMut(EntryRef<'_>) -> Result<bool, CommandError>,
+    visit: &mut dyn FnMut(EntryRef<'_>) -> Result<bool, CommandError>,
 ) -> CommandResult {
     s.txn
         .needs_fresh_state
@@ -521,7 +521,7 @@ pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
         let ns = s.ns.clone();
         return s.write_items(ReplyBuffer::array, |s, items| {
             let mut matcher = glob::Matcher::new(pattern);
-            scan_range(s, &ns, bounds_of(&prefix), false, true, |entry| {
+            scan_range(s, &ns, bounds_of(&prefix), false, true, &mut |entry| {
                 visit(&mut matcher, items, entry.key)
             })
         });
@@ -579,7 +579,7 @@ pub(crate) fn scan(s: &mut Context, args: Args<'_>) -> CommandResult {
         let mut wanted = options.kind.iter();
         wanted.all(|kind| kind.eq_ignore_ascii_case(name.as_bytes()))
     };
-    scan_range(s, &ns, bounds, false, keys_only, |entry| {
+    scan_range(s, &ns, bounds, false, keys_only, &mut |entry| {
         if last.is_some() {
             more = true;
             return Ok(false);
@@ -618,7 +618,7 @@ pub fn random_key(s: &Context, bounds: &Bounds) -> Result<Option<Vec<u8>>, Comma
     let ns = s.ns.clone();
     let mut ends = [None, None];
     for (end, reverse) in ends.iter_mut().zip([false, true]) {
-        scan_range(s, &ns, bounds.clone(), reverse, true, |entry| {
+        scan_range(s, &ns, bounds.clone(), reverse, true, &mut |entry| {
             *end = Some(entry.key.to_vec());
             Ok(false)
         })?;
@@ -647,7 +647,7 @@ pub fn random_key(s: &Context, bounds: &Bounds) -> Result<Option<Vec<u8>>, Comma
     let from = from.max(first.clone());
     for (start, is_second) in [(from.clone(), false), (first, true)] {
         let rest = (Bound::Included(start), bounds.1.clone());
-        scan_range(s, &ns, rest, false, true, |entry| {
+        scan_range(s, &ns, rest, false, true, &mut |entry| {
             if candidates.len() == SAMPLE_WINDOW || is_second && entry.key >= from.as_slice() {
                 return Ok(false);
             }
@@ -679,7 +679,7 @@ pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
         })?
     } else {
         let mut count = 0;
-        scan_range(s, &ns, all(), false, true, |_| {
+        scan_range(s, &ns, all(), false, true, &mut |_| {
             count += 1;
             Ok(true)
         })?;

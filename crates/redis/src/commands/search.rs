@@ -73,7 +73,7 @@ fn delete_documents(context: &mut Context, index: &Index) -> CommandResult {
             bounds_of_span(&span),
             false,
             true,
-            |entry| {
+            &mut |entry| {
                 if entry.is_typed && schema.covers(entry.key) {
                     keys.push(entry.key.to_vec());
                 }

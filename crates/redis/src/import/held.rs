@@ -92,7 +92,7 @@ fn release_keys(s: &mut Context, from: &[u8]) -> Result<Page, CommandError> {
         ..Page::default()
     };
     let bounds = (Bound::Included(from.to_vec()), Bound::Unbounded);
-    scan_range(s, &s.ns, bounds, false, true, |entry| {
+    scan_range(s, &s.ns, bounds, false, true, &mut |entry| {
         if scanned == max_scanned || keys.len() == MAX_CHANGES {
             page.cursor = [&[KEYS], entry.key].concat();
             return Ok(false);
@@ -151,7 +151,7 @@ fn release_hashes(s: &mut Context, from: &[u8], within: u64) -> Result<Page, Com
     let mut scanned = 0;
     let mut page = Page::default();
     let bounds = (Bound::Included(from.to_vec()), Bound::Unbounded);
-    scan_range(s, &s.ns, bounds, false, true, |entry| {
+    scan_range(s, &s.ns, bounds, false, true, &mut |entry| {
         if scanned == MAX_FETCHED_KEYS || collections.len() == MAX_CHANGES {
             page.cursor = hash_cursor(entry.key, 0);
             return Ok(false);

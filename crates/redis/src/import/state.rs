@@ -190,7 +190,7 @@ pub(super) fn find_foreign(
     if s.store().is_sharded() {
         let everything = (Bound::Unbounded, Bound::Unbounded);
         let mut has_keys = false;
-        scan_range(s, ns, everything, false, true, |_| {
+        scan_range(s, ns, everything, false, true, &mut |_| {
             has_keys = true;
             Ok(false)
         })?;
@@ -206,7 +206,7 @@ pub(super) fn find_foreign(
     let mut scanned = 0;
     let mut run = stored.run.0..=stored.run.1;
     let bounds = (Bound::Included(from.to_vec()), Bound::Unbounded);
-    scan_range(s, ns, bounds, false, true, |entry| {
+    scan_range(s, ns, bounds, false, true, &mut |entry| {
         if scanned == MAX_SCANNED_KEYS {
             page.cursor = entry.key.to_vec();
             return Ok(false);
@@ -219,7 +219,7 @@ pub(super) fn find_foreign(
             let start = run_key(s, version);
             let end = run_key(s, u64::MAX);
             let later_runs = (Bound::Included(start), Bound::Excluded(end));
-            scan_range(s, &hidden, later_runs, false, false, |row| {
+            scan_range(s, &hidden, later_runs, false, false, &mut |row| {
                 let first = row.value.and_then(from_ordered).unwrap_or(u64::MAX);
                 run = first..=from_ordered(&row.key[9..]).unwrap_or(0);
                 Ok(false)

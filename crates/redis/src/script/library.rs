@@ -222,7 +222,7 @@ fn refresh(s: &mut Context, vm: &mut Vm) -> CommandResult {
     }
     let mut sources = Vec::new();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    scan_range(s, &scoped, all, false, false, |entry| {
+    scan_range(s, &scoped, all, false, false, &mut |entry| {
         if !entry.key.is_empty() {
             sources.push(entry.value.unwrap_or_default().to_vec());
         }

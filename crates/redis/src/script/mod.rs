@@ -222,7 +222,7 @@ fn require_script_space(s: &mut Context, ns: &ScopedNamespace, len: usize) -> Co
         (Bound::Unbounded, Bound::Unbounded),
         false,
         false,
-        |entry| {
+        &mut |entry| {
             bytes += entry.value.map_or(0, <[u8]>::len);
             count += usize::from(!entry.key.ends_with(RECEIPT_SUFFIX));
             Ok(fits(bytes, count))

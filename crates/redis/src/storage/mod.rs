@@ -107,6 +107,9 @@ const MIN_RANGE_DELETE_ROWS: u64 = 64;
 /// A scan over more subkeys must run on the blocking pool.
 const MAX_NONBLOCKING_SCAN_ROWS: u64 = 1_000;
 
+/// Takes a subkey and its value, and returns whether to go on. It is not generic, so that a scan is compiled once.
+type SubkeyVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<bool, CommandError> + 'a;
+
 /// The second byte of a collection's metadata. **Stored.**
 const INLINE_FORM: u8 = 0;
 const EXTERNAL_FORM: u8 = 1;
@@ -542,9 +545,9 @@ impl Collection {
         bounds: Bounds,
         reverse: bool,
         size_hint: u64,
-        visit: impl FnMut(&[u8], &[u8]) -> Result<bool, CommandError>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, CommandError>,
     ) -> CommandResult {
-        self.scan(s, bounds, reverse, false, size_hint, visit)
+        self.scan(s, bounds, reverse, false, size_hint, &mut visit)
     }
 
     /// Like [`Collection::walk`], for a visitor that needs the context.
@@ -572,7 +575,7 @@ impl Collection {
         bounds: Bounds,
         mut visit: impl FnMut(&[u8]),
     ) -> CommandResult {
-        self.scan(s, bounds, false, true, u64::MAX, |row, _| {
+        self.scan(s, bounds, false, true, u64::MAX, &mut |row, _| {
             visit(row);
             Ok(true)
         })
@@ -585,7 +588,7 @@ impl Collection {
         reverse: bool,
         keys_only: bool,
         size_hint: u64,
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, CommandError>,
+        visit: &mut SubkeyVisitor<'_>,
     ) -> CommandResult {
         let Some(external) = self.external() else {
             return Ok(());
