@@ -6,8 +6,8 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`syntax`] | arguments, numbers, glob patterns, numbered databases and hash slots |
 //! | [`reply`], [`error`] | replies in RESP2 and RESP3; errors, and the reasons to rerun a command |
+//! | [`syntax`] | arguments, numbers, glob patterns, numbered databases and hash slots |
 //! | [`pubsub`] | messages and keyspace notifications |
 //! | [`state`] | [`Redis`], which all clients share: cursors, parameters, cached scripts and counts of keys |
 //! | [`spec`] | what a row of the command table says, and the lookup by name |
@@ -46,13 +46,13 @@ pub mod syntax;
 pub mod table;
 pub mod wire;
 
-pub use commands::strings::int;
 pub use context::{Context, Watched};
 pub use kv_view::snapshot_dumper::Dumped;
 pub use request::multi::CommandList;
 pub use request::{CommandRequest, CommandResponse, Form};
 pub use spec::{DataCommand, DataHandler};
 pub use state::Redis;
+pub use syntax::args::int;
 pub use syntax::databases::{DATABASES, database_name};
 pub use wire::encode_published;
 

@@ -11,17 +11,17 @@ use firn_store::backend::ScopedNamespace;
 
 use crate::commands::reply_limit::RepeatLimit;
 use crate::commands::scan_options::{PageOptions, write_page};
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::pubsub::event::notify;
 use crate::reply::{Proto, ReplyBuffer};
 use crate::storage::hash::Fields;
-pub use crate::storage::hash::expiry_of;
 use crate::storage::short_bytes::{ShortBytes, concat};
 use crate::storage::{Collection, Type, ttl_index};
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 use crate::syntax::number::Parsed;
+
+pub use crate::storage::hash::expiry_of;
 
 /// A plain read of all fields of a larger hash leaves out expired ones without deleting them, so that it can stream.
 const MAX_FIELDS_READ_IN_TRANSACTION: u64 = 10_000;

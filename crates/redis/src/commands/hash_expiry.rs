@@ -5,14 +5,14 @@ use crate::commands::hash::{
     stored, value_of, view,
 };
 use crate::commands::reply_limit::RepeatLimit;
-use crate::commands::strings::{Unit, int};
+use crate::commands::strings::Unit;
 use crate::context::Context;
 use crate::context::expired_fields::MAX_DELETED_FIELDS;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::pubsub::event::notify;
 use crate::storage::hash::Fields;
 use crate::storage::{Type, ttl_index};
-use crate::syntax::args::{Args, integer};
+use crate::syntax::args::{Args, int, integer};
 
 /// Exclusive upper bound of a field's expiry time, in Unix milliseconds.
 const MAX_EXPIRY_MS: u64 = 1 << 46;

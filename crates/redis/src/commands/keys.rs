@@ -12,7 +12,7 @@ use firn_store::txn::scans::Examined;
 
 use crate::commands::hash;
 use crate::commands::scan_options::{INVALID_CURSOR, PageOptions, write_page};
-use crate::commands::strings::{Unit, int};
+use crate::commands::strings::Unit;
 use crate::context::shard_reads::KeyScan;
 use crate::context::{Context, KeyEntry};
 use crate::error::{
@@ -25,7 +25,7 @@ use crate::reply::ReplyBuffer;
 use crate::reply::items::Items;
 use crate::state::key_counts::MAX_EXACT_COUNT;
 use crate::storage::{Collection, type_name};
-use crate::syntax::args::{Args, integer};
+use crate::syntax::args::{Args, int, integer};
 use crate::syntax::databases::database_name;
 use crate::syntax::glob;
 

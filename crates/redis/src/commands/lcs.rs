@@ -1,9 +1,8 @@
 //! `LCS`: the longest common subsequence of two strings.
 
-use crate::commands::strings::int;
 use crate::context::{Context, max_bulk};
 use crate::error::{CommandResult, SYNTAX, command_error};
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 pub(crate) fn lcs(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut wants_len = false;

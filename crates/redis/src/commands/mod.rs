@@ -1,4 +1,4 @@
-//! The Redis commands, one module per command group.
+//! The Redis commands, one module per command group, and the helpers that several groups share.
 
 pub(crate) mod bitmap;
 pub mod blocking;

@@ -1,10 +1,9 @@
 //! Options and replies of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.
 
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, SYNTAX, command_error};
 use crate::storage::hash::Pair;
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 use crate::syntax::glob;
 
 /// The default `COUNT` of a scan.

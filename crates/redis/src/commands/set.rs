@@ -3,14 +3,13 @@
 use crate::commands::join::{Join, Joined, intset};
 use crate::commands::list::{count_of, counted_keys};
 use crate::commands::scan_options::{PageOptions, write_page};
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::pubsub::event::notify;
 use crate::reply::ReplyBuffer;
 use crate::storage::Type;
 use crate::storage::hash::Fields;
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 /// The error for a `numkeys` that exceeds the number of arguments.
 pub(crate) const TOO_MANY_KEYS: CommandError =

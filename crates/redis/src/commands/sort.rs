@@ -3,7 +3,6 @@
 use std::cmp::Ordering;
 
 use crate::commands::hash::field_of;
-use crate::commands::strings::int;
 use crate::commands::zset::float;
 use crate::context::{Context, max_request};
 use crate::error::{
@@ -16,7 +15,7 @@ use crate::storage::hash::Fields;
 use crate::storage::list::{End, List};
 use crate::storage::zset::{MemberRange, SortedSet};
 use crate::storage::{Collection, Type};
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 /// Bytes that the shortest value takes in a reply.
 const REPLY_OVERHEAD_BYTES: usize = 6;

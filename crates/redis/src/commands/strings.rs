@@ -5,25 +5,15 @@ use std::ops::Range;
 use firn_store::expiry::Expiry;
 
 use crate::context::{Context, KeyEntry, max_bulk, max_request};
-use crate::error::{
-    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
-};
+use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::meter::cost;
 use crate::pubsub::event::notify;
 use crate::storage::string_value::StringEdit;
-use crate::syntax::args::{Args, integer};
+use crate::syntax::args::{Args, int};
 use crate::syntax::number::Parsed;
 
 const TOO_LONG: CommandError =
     command_error("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
-
-/// Parses an integer argument.
-///
-/// # Errors
-/// The text is not an integer or is out of range.
-pub fn int(text: &[u8]) -> Result<i64, CommandError> {
-    integer(text).ok_or(NOT_AN_INTEGER)
-}
 
 // ---- expiry -------------------------------------------------------------------------------------
 

@@ -8,7 +8,6 @@ use smallvec::SmallVec;
 use crate::commands::join::{Join, Joined, Scores};
 use crate::commands::list::{count_of, counted_keys, timeout};
 use crate::commands::scan_options::{PageOptions, write_page};
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
@@ -19,7 +18,7 @@ use crate::storage::hash::Fields;
 use crate::storage::list::range_of;
 use crate::storage::short_bytes::ShortBytes;
 use crate::storage::zset::{MemberRange, SortedSet, read_score};
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 /// A member and its score.
 pub(crate) type Member = (Vec<u8>, f64);

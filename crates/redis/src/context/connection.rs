@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use firn_engine::SeqNo;
+use firn_engine::{SeqNo, Ticket};
 use firn_store::backend::ScopedNamespace;
-use firn_store::budget::{COUNTED_REPLY_BYTES, Usage};
+use firn_store::backend::batch::Batch;
 
-use super::pending::{PlainWrites, Unsynced};
-use super::{Context, KeyEntry};
 use crate::context::multi_get::Prefetch;
-use crate::error::Wait;
+use crate::pubsub::event::Event;
 use crate::pubsub::recent_writes::RecentWrites;
 
 /// What tells the work of a stream's consumers from other changes.
@@ -56,6 +54,25 @@ impl Watched {
     }
 }
 
+/// Plain writes that are not submitted yet.
+#[derive(Debug, Default)]
+pub struct PlainWrites {
+    /// The writes.
+    pub batch: Batch,
+    pub(super) events: Vec<Event>,
+}
+
+/// Writes that are applied, but not synced.
+#[derive(Debug)]
+pub struct Unsynced {
+    /// The ticket of the last one.
+    pub ticket: Ticket,
+    /// The length of the replies that do not depend on them.
+    pub earlier_reply_bytes: usize,
+    /// The number of events before theirs.
+    pub earlier_events: usize,
+}
+
 /// The state of a connection. In the context of a job it stays empty.
 #[derive(Debug, Default)]
 pub struct Connection {
@@ -67,70 +84,8 @@ pub struct Connection {
     pub recent_writes: Option<Arc<RecentWrites>>,
     /// The plain writes that are not submitted yet.
     pub plain: PlainWrites,
-    prefetched: Prefetch,
+    pub(super) prefetched: Prefetch,
     pub(super) unsynced: Option<Unsynced>,
     /// Sequence number of the client's last unacknowledged write. Its reads must see that write.
     pub(super) last_unacked: SeqNo,
-}
-
-impl Context {
-    pub(super) fn touch_watched_key(&mut self, key: &[u8]) {
-        for (at, watched) in self.connection.watched.iter_mut().enumerate() {
-            if !watched.touched && watched.key == key && watched.ns.id() == self.ns.id() {
-                watched.touched = true;
-                self.connection.newly_touched.push(at);
-            }
-        }
-    }
-
-    /// Whether a prefetch may start: no transaction, pending write or prefetched entry is outstanding.
-    #[inline]
-    pub fn can_prefetch(&self) -> bool {
-        self.txn.write_set.is_none()
-            && self.is_acked()
-            && self.connection.plain.batch.is_empty()
-            && self.connection.prefetched.can_load()
-    }
-
-    /// Prefetches the keys of `GET`s that were received together. The current values are valid replies for all of them.
-    ///
-    /// # Errors
-    /// A key is not in memory, and this thread must not wait for it.
-    #[inline]
-    pub fn prefetch(&mut self, keys: &[&[u8]]) -> Result<(), Wait> {
-        self.connection
-            .prefetched
-            .load(&self.redis, &self.ns, keys, self.may_block)
-    }
-
-    /// Call before waiting for the client to read. Counts the prefetched entries as unsent replies, or discards them if
-    /// they do not fit into the half of the budget that pipelines may use.
-    pub fn hold_prefetched(&mut self) {
-        let prefetched_bytes = self.connection.prefetched.value_bytes();
-        if prefetched_bytes <= COUNTED_REPLY_BYTES / 2 {
-            return;
-        }
-        let bytes = self.out.unsent_len() + prefetched_bytes;
-        let is_held = self.store().budget().fits_in_half(prefetched_bytes)
-            && self.memory().raise(Usage::Replies, bytes).is_ok();
-        if !is_held {
-            self.connection.prefetched.suspend();
-        }
-    }
-
-    /// Discards prefetched entries. Call before any other command runs, because it may make them stale.
-    #[inline]
-    pub fn clear_prefetch(&mut self) {
-        self.connection.prefetched.clear();
-    }
-
-    /// Takes the entry that [`Context::prefetch`] prefetched for the running `GET`.
-    #[inline]
-    pub(crate) fn take_prefetched(&mut self, key: &[u8]) -> Option<Option<KeyEntry>> {
-        let found = self.connection.prefetched.take(key)?;
-        self.lookups.record(key, found.is_some());
-        self.first_deadline
-            .record(found.as_ref().and_then(|entry| entry.expires_at_ms));
-        Some(found.map(KeyEntry::from))
-    }
 }

@@ -3,39 +3,12 @@
 //! Time stands still from the first look at it. New deadlines count from this time, and fields of hashes expire by it.
 //! Keys expire by the [horizon](firn_store::backend::expiry), which stands still for the whole attempt.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use firn_io::rng::split_mix;
 
 use super::Context;
-
-/// The value of a time that has not been read.
-const UNREAD: u64 = 0;
-
-#[derive(Debug, Default)]
-pub(crate) struct Instant {
-    /// In Unix milliseconds.
-    time_ms: AtomicU64,
-    /// The reply of `TIME`, in Unix microseconds.
-    unique_micros: Option<u64>,
-    /// The start of the random stream. A job that runs again draws the same numbers, and so reads the same keys.
-    pub(crate) seed: Option<u64>,
-    stream: Option<u64>,
-}
-
-impl Instant {
-    /// Lets time move on, before the next command or transaction.
-    #[inline]
-    pub(super) fn advance(&mut self) {
-        *self.time_ms.get_mut() = UNREAD;
-        self.unique_micros = None;
-    }
-
-    /// Goes back to the first random number.
-    pub(super) fn rewind_random(&mut self) {
-        self.stream = None;
-    }
-}
+use super::transaction::{Instant, UNREAD};
 
 impl Context {
     /// The time of the running command or transaction, in Unix milliseconds.

@@ -5,22 +5,35 @@
 //! * **A connection's own context** runs reads, which see the client's earlier writes, acknowledged or not. It also
 //!   collects consecutive plain writes (`SET` without conditions, `MSET`) in one batch (`pending`).
 //! * **The context of a job** runs everything that reads and then writes, inside an attempt of the executor
-//!   (`transaction`). [`Context::fetch`] adds to the read set, and [`Context::put`] and [`Context::delete`] to the
+//!   (`attempt`). [`Context::fetch`] adds to the read set, and [`Context::put`] and [`Context::delete`] to the
 //!   write set. A command may run several times there, and only its last run counts.
 //!
-//! It has three parts: the [`Connection`], the [`Transaction`] with its one `instant`, and the record of `scripts`.
+//! Its parts do not know the context. The methods that combine them stand in other modules:
+//!
+//! | Part | Methods of [`Context`] |
+//! |---|---|
+//! | [`Connection`] | `pending`, `pipelined_gets` |
+//! | [`Transaction`] | `attempt`, `instant`, `overdue`, `savepoint` |
+//! | [`ExpiredFields`] | `purge` |
+//! | [`fence`] | `ownership` |
+//! | [`shard_reads`] | `over_shards` |
 //!
 //! **A command that fails** leaves no writes, events or reply bytes: [`Context::run`] rolls back to a savepoint.
 //!
 //! **On an event loop no command waits for the disk.** It is rolled back in the same way, with [`Wait::Disk`].
 
+mod attempt;
 mod connection;
 pub(crate) mod expired_fields;
 pub mod fence;
 mod instant;
 pub mod multi_get;
+mod over_shards;
 mod overdue;
+mod ownership;
 mod pending;
+mod pipelined_gets;
+mod purge;
 mod savepoint;
 mod scripts;
 pub mod shard_reads;
@@ -31,7 +44,7 @@ pub mod wait;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-pub use connection::{Connection, Watched, WatchedStream};
+pub use connection::{Connection, PlainWrites, Unsynced, Watched, WatchedStream};
 pub use expired_fields::ExpiredFields;
 use firn_api::code::Code;
 use firn_api::limits::Limits;
@@ -46,7 +59,6 @@ use firn_store::store::overdue::FirstDeadline;
 use firn_store::store::read::CollectionSnapshot;
 pub use firn_store::txn::write_set::{Bytes, KeyEntry, KeyPart, WriteSet};
 use firn_store::txn::write_set::{PendingWrite, ValueKind};
-pub use pending::{PlainWrites, Unsynced};
 pub(crate) use scripts::CallOutcome;
 use scripts::ScriptRecord;
 pub use scripts::{CallStats, ErrorStats};

@@ -8,39 +8,29 @@
 use std::borrow::Cow;
 
 use firn_engine::{SeqNo, Ticket};
-use firn_store::backend::batch::Batch;
 use firn_store::backend::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
 use firn_store::backpressure::is_overload;
 use firn_store::error::Result;
 use firn_store::expiry::Expiry;
 
 use super::Context;
+use super::connection::{PlainWrites, Unsynced};
 use crate::error::CommandResult;
 use crate::pubsub::event::{Event, notify};
 
 /// The buffer of a larger batch is freed, because no budget counts what an idle connection keeps.
 const MAX_KEPT_BATCH_BYTES: usize = 128 << 10;
 
-/// Plain writes that are not submitted yet.
-#[derive(Debug, Default)]
-pub struct PlainWrites {
-    /// The writes.
-    pub batch: Batch,
-    pub(super) events: Vec<Event>,
-}
-
-/// Writes that are applied, but not synced.
-#[derive(Debug)]
-pub struct Unsynced {
-    /// The ticket of the last one.
-    pub ticket: Ticket,
-    /// The length of the replies that do not depend on them.
-    pub earlier_reply_bytes: usize,
-    /// The number of events before theirs.
-    pub earlier_events: usize,
-}
-
 impl Context {
+    fn touch_watched_key(&mut self, key: &[u8]) {
+        for (at, watched) in self.connection.watched.iter_mut().enumerate() {
+            if !watched.touched && watched.key == key && watched.ns.id() == self.ns.id() {
+                watched.touched = true;
+                self.connection.newly_touched.push(at);
+            }
+        }
+    }
+
     /// Writes a string without reading it, as a plain write if possible. [`Context::end_blind_write`] follows the last.
     #[inline]
     pub(crate) fn blind_put(

@@ -7,7 +7,6 @@ use firn_store::budget::Account;
 use firn_store::error::Error;
 use firn_store::expiry::Expiry;
 
-use crate::commands::strings::int;
 use crate::context::{Context, max_bulk, max_request};
 use crate::error::{
     BAD_FOOTER, CommandError, CommandResult, SYNTAX, command_error, command_error_with,
@@ -16,7 +15,7 @@ use crate::object::by_type;
 use crate::object::by_type::descriptor::{BAD_DATA, Target};
 use crate::pubsub::event::notify;
 use crate::storage::Type;
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 /// CPU time for a byte of a `RESTORE` payload, which may expand to 88 bytes.
 const DECODE_NANOS_PER_BYTE: usize = 40;

@@ -21,7 +21,7 @@ pub enum Form {
     Single,
     /// All commands are one atomic step. The error of a command is its reply.
     Transaction,
-    /// Each [step](crate::request::multi) is atomic by itself, and its error is its reply. The response may cover only the first
+    /// Each [step](multi) is atomic by itself, and its error is its reply. The response may cover only the first
     /// few steps. The others have not run.
     Pipeline,
 }

@@ -4,23 +4,21 @@
 //! rewrites. `FCALL` reads the stamp, so its transaction conflicts with a concurrent change of the libraries. An
 //! interpreter caches the loaded libraries until the stamp's version changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use firn_rdb::payload::{
-    Payload, {self},
-};
+use firn_rdb::payload::{self, Payload};
 use firn_store::backend::ScopedNamespace;
-use mlua::{Function, Lua, LuaString, RegistryKey, Table};
+use mlua::{Table};
 
 use crate::commands::keys::scan_range;
 use crate::context::{Context, max_bulk};
 use crate::error::{BAD_FOOTER, CommandError, CommandResult, command_error, command_error_with};
-use crate::script::entry::{Callback, Task};
-use crate::script::flags::Flags;
-use crate::script::vm::{Vm, to_command_error};
-use crate::script::{keys_of, limits, vm};
+use crate::script::entry::Task;
+use crate::script::loaded::{Cache, Catalog, Library, Registered};
+use crate::script::vm::{self, Vm, to_command_error};
+use crate::script::{keys_of, limits};
 use crate::state::script_registry::Kind;
 use crate::syntax::args::Args;
 use crate::syntax::glob;
@@ -31,82 +29,6 @@ const BAD_NAME: CommandError = command_error(
 );
 /// Time that the code of a new library has to register its functions, as in Redis.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// A function as it was registered.
-#[derive(Debug)]
-struct Registered {
-    name: String,
-    description: Option<String>,
-    flags: Vec<String>,
-    /// Not a `Function`: mlua can hold only a few thousand of those.
-    callback: RegistryKey,
-}
-
-impl Registered {
-    fn read(lua: &Lua, table: &Table) -> mlua::Result<Self> {
-        let text = |text: LuaString| text.to_string_lossy();
-        let flags: Table = table.raw_get("flags")?;
-        let flags = flags.sequence_values().map(|flag| flag.map(text));
-        Ok(Self {
-            name: text(table.raw_get("name")?),
-            description: table.raw_get::<Option<LuaString>>("description")?.map(text),
-            flags: flags.collect::<mlua::Result<_>>()?,
-            callback: lua.create_registry_value(table.raw_get::<Function>("callback")?)?,
-        })
-    }
-
-    fn flags(&self) -> Flags {
-        let has_flag = |word: &str| self.flags.iter().any(|flag| flag == word);
-        Flags {
-            writes: !has_flag("no-writes"),
-            allow_oom: has_flag("allow-oom"),
-        }
-    }
-}
-
-#[derive(Debug)]
-struct Library {
-    name: String,
-    code: Vec<u8>,
-    functions: Vec<Registered>,
-}
-
-/// All libraries as of one version of the stamp.
-#[derive(Clone, Debug, Default)]
-struct Catalog {
-    version: u64,
-    libraries: Vec<Rc<Library>>,
-}
-
-/// The libraries that an interpreter has loaded.
-#[derive(Debug, Default)]
-pub(crate) struct Cache {
-    catalog: Catalog,
-    /// `false`: loading reached a limit of a shared thread. The next call continues with the next library.
-    is_complete: bool,
-    /// The functions of `catalog` by their names in lower case.
-    functions: BTreeMap<Vec<u8>, (Callback, Flags)>,
-}
-
-impl Cache {
-    fn add(&mut self, library: Rc<Library>) {
-        for function in &library.functions {
-            let name = function.name.to_ascii_lowercase().into_bytes();
-            let found = (Callback::of(&function.callback), function.flags());
-            self.functions.insert(name, found);
-        }
-        self.catalog.libraries.push(library);
-    }
-
-    fn find(&self, name: &[u8]) -> Option<(Callback, Flags)> {
-        let found = if name.iter().any(u8::is_ascii_uppercase) {
-            self.functions.get(&name.to_ascii_lowercase())
-        } else {
-            self.functions.get(name)
-        };
-        found.copied()
-    }
-}
 
 impl Catalog {
     /// Refuses a library with a function whose name is taken.

@@ -21,7 +21,7 @@
 //! | `natives` | library functions in Rust |
 //! | `pattern`, `json`, `msgpack`, `struct_pack`, `number` | their implementations |
 //! | `reply` | conversion between replies and Lua values |
-//! | `library` | `FUNCTION`, `FCALL` |
+//! | `library`, `loaded` | `FUNCTION` and `FCALL`; the libraries that an interpreter has loaded |
 
 pub(crate) mod call;
 mod entry;
@@ -30,6 +30,7 @@ mod interpreter;
 mod json;
 pub(crate) mod library;
 pub(crate) mod limits;
+mod loaded;
 mod msgpack;
 mod natives;
 mod number;
@@ -46,17 +47,17 @@ use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 
 use crate::commands::keys::scan_range;
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, OUT_OF_MEMORY, SYNTAX, command_error,
 };
 use crate::script::entry::Task;
 use crate::script::flags::{Allowed, Flags};
-pub use crate::script::vm::function_names;
 use crate::script::vm::{Compiled, Vm};
 use crate::state::script_registry::{Generation, Kind, RECEIPT_SUFFIX, ScriptId};
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
+
+pub use crate::script::vm::function_names;
 
 /// The error of `SCRIPT KILL` and `FUNCTION KILL` if nothing runs.
 pub const NOT_BUSY: CommandError = command_error("NOTBUSY No scripts in execution right now.");

@@ -19,7 +19,7 @@ use crate::script::limits::{
 use crate::script::natives::natives;
 use crate::script::reply::{Encoder, error_text, one_line};
 use crate::script::state::State;
-use crate::script::{interpreter, library};
+use crate::script::{interpreter, loaded};
 use crate::spec::REDIS_VERSION;
 use crate::state::script_registry::{Generation, Kind, ScriptId};
 
@@ -59,7 +59,7 @@ pub(crate) struct Vm {
     is_loading: Cell<bool>,
     compiled: HashMap<ScriptId, (Compiled, RegistryKey)>,
     /// The libraries that this interpreter has loaded.
-    pub(crate) libraries: library::Cache,
+    pub(crate) libraries: loaded::Cache,
 }
 
 pub(crate) fn to_command_error(error: &mlua::Error) -> CommandError {
@@ -96,7 +96,7 @@ impl Vm {
             state,
             is_loading: Cell::new(false),
             compiled: HashMap::new(),
-            libraries: library::Cache::default(),
+            libraries: loaded::Cache::default(),
         })
     }
 

@@ -87,7 +87,7 @@ fn read_long_lengths(row: &[u8]) -> Option<(usize, usize, usize)> {
 #[inline(always)]
 pub(super) fn has_key(bytes: &[u8], at: usize, key: &[u8]) -> bool {
     match bytes.get(at..at + LENGTHS_BYTES + key.len()) {
-        Some([len @ ..0x80, ..0x80, other @ ..]) => {
+        Some([len @ 0..0x80, 0..0x80, other @ ..]) => {
             // Names in one collection often have the same length and the same beginning, so compare their ends first.
             other.last_chunk::<2>() == key.last_chunk()
                 && usize::from(*len) == key.len()

@@ -1,5 +1,7 @@
 //! The arguments of a command.
 
+use crate::error::{CommandError, NOT_AN_INTEGER};
+
 /// The digits of `i64::MAX`.
 const MAX_INTEGER_DIGITS: usize = 19;
 
@@ -137,4 +139,12 @@ pub fn integer(text: &[u8]) -> Option<i64> {
     } else {
         i64::try_from(value).ok()
     }
+}
+
+/// Parses an integer argument.
+///
+/// # Errors
+/// The text is not an integer or is out of range.
+pub fn int(text: &[u8]) -> Result<i64, CommandError> {
+    integer(text).ok_or(NOT_AN_INTEGER)
 }

@@ -5,12 +5,11 @@ use firn_json::{Edits, Kind, Meter, Number, Text, Value};
 use crate::commands::json::read::{string_len, write_number};
 use crate::commands::json::selection::{DEFAULT_PATH, NO_KEY, Selection, optional_path};
 use crate::commands::json::write::commit;
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error};
 use crate::reply::{Proto, ReplyBuffer};
 use crate::storage::document::Document;
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 /// A command that changes values of one type.
 struct Change<'a> {

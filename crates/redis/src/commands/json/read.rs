@@ -7,13 +7,12 @@ use firn_store::budget::Usage;
 
 use crate::commands::json::meter::JsonMeter;
 use crate::commands::json::selection::{DEFAULT_PATH, NO_KEY, Selection, no_path, optional_path};
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX};
 use crate::meter::cost;
 use crate::reply::{Proto, ReplyBuffer};
 use crate::storage::document::{Document, is_document};
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 /// Prints what a path finds: an array, or else the first value. Returns `false` if that does not exist.
 fn print(

@@ -6,12 +6,11 @@ use firn_store::expiry::Expiry;
 use crate::commands::firn::NOT_IN_MULTI;
 use crate::commands::json::meter::JsonMeter;
 use crate::commands::json::selection::{NO_KEY, Selection, optional_path};
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error};
 use crate::pubsub::event::notify;
 use crate::storage::document::{Document, is_document};
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 const NOT_AT_ROOT: CommandError = command_error("ERR new objects must be created at the root");
 const NOT_STATIC: CommandError = command_error(

@@ -6,12 +6,11 @@ use crate::commands::reply_limit::RepeatLimit;
 use crate::commands::stream::id::Id;
 use crate::commands::stream::trim::Trim;
 use crate::commands::stream::{Entry, Stream, write_entries};
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::pubsub::event::notify;
-use crate::syntax::args::{ArgBuffer, Args};
+use crate::syntax::args::{ArgBuffer, Args, int};
 
 /// The id of a new entry.
 fn new_id(s: &Context, text: &[u8], last: Id) -> Result<Id, CommandError> {

@@ -5,13 +5,12 @@ use crate::commands::stream::entries::{ReadOptions, write_streams};
 use crate::commands::stream::group::{Group, Pending};
 use crate::commands::stream::id::Id;
 use crate::commands::stream::{Entry, Stream, size_of_entries, size_of_fields, write_entries};
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::pubsub::event::notify;
 use crate::reply::{Proto, ReplyBuffer};
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 /// The default `COUNT` of `XAUTOCLAIM`.
 const DEFAULT_CLAIM_COUNT: u64 = 100;

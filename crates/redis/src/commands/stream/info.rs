@@ -3,10 +3,9 @@
 use crate::commands::stream::group::Group;
 use crate::commands::stream::id::Id;
 use crate::commands::stream::{Stream, write_entry};
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 /// The entries in a node of Redis's radix tree, from which its reported size is derived.
 const ENTRIES_PER_NODE: u64 = 100;

@@ -3,11 +3,10 @@
 use crate::commands::stream::Stream;
 use crate::commands::stream::delete::References;
 use crate::commands::stream::id::Id;
-use crate::commands::strings::int;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::pubsub::event::notify;
-use crate::syntax::args::Args;
+use crate::syntax::args::{Args, int};
 
 /// Number of IDs that are read at once when entries are removed one by one.
 const PAGE_IDS: u64 = 256;
