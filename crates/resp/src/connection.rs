@@ -12,42 +12,37 @@
 mod caching;
 mod executor;
 mod pool;
+mod socket;
 
-use std::future::{Future as _, poll_fn};
 use std::io;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::Duration;
 
 use firn_service::error::Error;
+use firn_service::input_buffer::{ClientStream, InputBuffer};
 use firn_service::redis::error::fault_of;
 use firn_service::redis::read_ahead;
 use firn_service::store::cold::ColdRetries;
-use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::mpsc::{self, UnboundedReceiver};
-use tokio::time::Sleep;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::client::stop_listening;
 use crate::clients::{Client, ClientMessage};
 use crate::command::Table;
+use crate::connection::socket::{MAX_IDLE_BUFFER, RespTimeouts, Socket};
 use crate::long_reads::{LONG_READ_BYTES, LongRead};
 use crate::parse::{ParseStatus, Parser, ProtocolError};
+use crate::sentinel_table;
 use crate::session::{Session, Wait};
 use crate::shared::Shared;
 use crate::stats::ThreadCounters;
+use crate::table;
 use crate::wait::{SessionWait, Suspension};
-use crate::{sentinel_table, table};
-use firn_service::input_buffer::{BUFFER_INPUT_AFTER, ClientStream, InputBuffer, Peer};
 
 /// Replies are flushed when this many bytes are buffered, even if more commands are pending.
 pub const OUT_BYTES: usize = 1 << 20;
 /// The flush threshold for a client that has not authenticated.
 const UNAUTHENTICATED_OUT_BYTES: usize = 4 << 10;
-/// The initial capacity of a buffer, and the largest capacity that an idle connection keeps, in bytes.
+/// The initial capacity of a buffer, in bytes.
 const SMALL_BUFFER: usize = 2 << 10;
-const MAX_IDLE_BUFFER: usize = 64 << 10;
 /// Reads grow to this size while they fill the buffer. Only a large argument or a [`LongRead`] gets more.
 const MAX_SHORT_READ_BYTES: usize = 16 << 10;
 /// Other connections of the thread get a turn after this many commands.
@@ -56,19 +51,6 @@ const COMMANDS_PER_TURN: usize = 1_024;
 const MAX_READ_BYTES: usize = 1 << 20;
 /// Input buffers larger than this many bytes count against `limits.inflight_bytes`.
 const FREE_BYTES: usize = 256 << 10;
-
-/// The timeouts of a connection.
-#[derive(Clone, Copy, Debug)]
-struct RespTimeouts {
-    /// Timeout for the next command. Zero disables it.
-    idle: Duration,
-    /// Timeout for a write to the client that makes no progress.
-    write: Duration,
-}
-
-/// The write timeout for a reply that exceeds the memory budget but can no longer be refused, such as the leader's
-/// reply to a forwarded command.
-const OVER_BUDGET_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Why command execution stopped.
 #[derive(Debug)]
@@ -549,294 +531,5 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.session.count_commands(None);
         stop_listening(&mut self.session);
-    }
-}
-
-/// The socket and the mailbox of a connection.
-struct Socket {
-    stream: Box<dyn ClientStream>,
-    client: Arc<Client>,
-    counters: Arc<ThreadCounters>,
-    inbox: UnboundedReceiver<ClientMessage>,
-    timeouts: RespTimeouts,
-    /// Input that arrived while the connection was waiting.
-    input_buffer: InputBuffer,
-    /// Pushed messages that have not been sent yet.
-    messages: Vec<bytes::Bytes>,
-    /// Dropped once those messages are sent, or cannot be sent now.
-    receipts: Vec<mpsc::Sender<()>>,
-    /// The server is shutting down: close once no commands are pending.
-    shutting_down: bool,
-    /// Set by `CLIENT UNBLOCK`. The flag says whether to reply with an error.
-    unblock: Option<bool>,
-}
-
-fn killed() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "closed by the server")
-}
-
-fn disconnected() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::UnexpectedEof,
-        "the client left while its command waited",
-    )
-}
-
-/// The reply to a blocking command whose client sent more than can be read ahead.
-const OVERFLOW: &str = "ERR the requests behind this blocked command exceed limits.body_bytes or \
-                        limits.inflight_bytes; nothing was taken. Connect again, and wait for its reply before \
-                        sending that much";
-
-impl Socket {
-    /// Drains the mailbox. Call this on every poll, because a wakeup consumes the registered waker.
-    fn poll_mailbox(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        while let Poll::Ready(received) = self.inbox.poll_recv(cx) {
-            match received {
-                Some(ClientMessage::Message(message)) => self.messages.push(message),
-                Some(ClientMessage::Changed(changed)) => {
-                    self.client.dequeue_bytes(changed.size());
-                    let message = changed.message(self.client.proto(), self.client.is_subscribed());
-                    if let Some(message) = message {
-                        self.client.queue_bytes(message.len());
-                        self.messages.push(message.into());
-                    }
-                }
-                Some(ClientMessage::Receipt(receipt)) => self.receipts.push(receipt),
-                // This message only wakes the task, which then checks whether users have changed.
-                Some(ClientMessage::CheckLogin) => {}
-                Some(ClientMessage::Drain) => self.shutting_down = true,
-                Some(ClientMessage::Unblock(with_error)) => self.unblock = Some(with_error),
-                Some(ClientMessage::Close) | None => return Err(killed()),
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads input, and sends pushed messages while it waits. Returns 0 if the connection should close.
-    async fn read(&mut self, buffer: &mut Vec<u8>, session: &mut Session) -> io::Result<usize> {
-        let idle = self.timeouts.idle;
-        let mut timer = (!idle.is_zero()).then(|| Box::pin(tokio::time::sleep(idle)));
-        self.client.record_idle(true);
-        while session.check_login() {
-            let read = poll_fn(|cx| {
-                self.poll_mailbox(cx)?;
-                if !self.messages.is_empty() {
-                    return Poll::Ready(Ok(None));
-                }
-                if !self.receipts.is_empty() && !session.is_login_outdated() {
-                    self.receipts.clear();
-                }
-                if !self.input_buffer.is_empty() {
-                    let before = buffer.len();
-                    let spare_capacity = buffer.capacity() - before;
-                    self.input_buffer
-                        .take(spare_capacity, |bytes| buffer.extend_from_slice(bytes));
-                    return Poll::Ready(Ok(Some(buffer.len() - before)));
-                }
-                if let Poll::Ready(read) = pin!(self.stream.read_buf(buffer)).poll(cx) {
-                    return Poll::Ready(read.map(Some));
-                }
-                if self.shutting_down {
-                    return Poll::Ready(Ok(Some(0)));
-                }
-                if session.is_login_outdated() {
-                    return Poll::Ready(Ok(None));
-                }
-                match poll_timer(&mut timer, cx) {
-                    Poll::Ready(()) => Poll::Ready(Ok(Some(0))),
-                    Poll::Pending => Poll::Pending,
-                }
-            });
-            match read.await? {
-                Some(read) => {
-                    self.client.record_idle(false);
-                    self.counters.lock().traffic.input_bytes += read as u64;
-                    return Ok(read);
-                }
-                None => self.send_messages(session).await?,
-            }
-        }
-        Ok(0)
-    }
-
-    /// Fills the spare capacity of `buffer` with the input that has arrived.
-    fn read_waiting_input(&mut self, buffer: &mut Vec<u8>) {
-        let before = buffer.len();
-        let mut cx = Context::from_waker(std::task::Waker::noop());
-        while buffer.len() < buffer.capacity() {
-            if !self.input_buffer.is_empty() {
-                let spare_capacity = buffer.capacity() - buffer.len();
-                self.input_buffer
-                    .take(spare_capacity, |bytes| buffer.extend_from_slice(bytes));
-                continue;
-            }
-            // After the end of the input or an error, the commands so far run, and the next read or write fails.
-            let Poll::Ready(Ok(1..)) = pin!(self.stream.read_buf(buffer)).poll(&mut cx) else {
-                break;
-            };
-        }
-        self.counters.lock().traffic.input_bytes += (buffer.len() - before) as u64;
-    }
-
-    /// Writes all replies; messages that arrived meanwhile follow.
-    async fn write(&mut self, session: &mut Session) -> io::Result<()> {
-        let may_read_ahead = !session.is_unauthenticated();
-        let time_limit = self.timeouts.write;
-        // Only the length counts against the budget, so give back what earlier, longer replies have allocated.
-        let capacity = MAX_IDLE_BUFFER.max(2 * session.out.bytes.len());
-        session.out.bytes.shrink_to(capacity);
-        if !session.hold_replies() {
-            self.timeouts.write = time_limit.min(OVER_BUDGET_TIMEOUT);
-        }
-        self.write_bytes(&session.out.bytes, may_read_ahead).await?;
-        self.timeouts.write = time_limit;
-        session.out.bytes.clear();
-        session.release_replies();
-        self.send_messages(session).await
-    }
-
-    /// Writes the replies to earlier commands, whose writes are acknowledged, before a command waits for long.
-    async fn write_before_waiting(&mut self, session: &mut Session) -> io::Result<()> {
-        session.acked();
-        if session.caching.writes.any && session.shared.trackers.any() {
-            Box::pin(caching::after_writes(session, self)).await?;
-        }
-        self.write(session).await
-    }
-
-    async fn send_messages(&mut self, session: &mut Session) -> io::Result<()> {
-        while !self.messages.is_empty() {
-            let concatenated = std::mem::take(&mut self.messages).concat();
-            if session.check_login() {
-                let may_read_ahead = !session.is_unauthenticated();
-                self.write_bytes(&concatenated, may_read_ahead).await?;
-            }
-            self.client.dequeue_bytes(concatenated.len());
-        }
-        Ok(())
-    }
-
-    async fn write_bytes(&mut self, bytes: &[u8], may_read_ahead: bool) -> io::Result<()> {
-        let mut rest = bytes;
-        let mut timer = None;
-        let mut is_stuck = false;
-        loop {
-            let written = poll_fn(|cx| {
-                let stream = Pin::new(&mut self.stream);
-                let written = match rest {
-                    // TLS may still have buffered output.
-                    [] => stream.poll_flush(cx).map_ok(|()| 0),
-                    rest => stream.poll_write(cx, rest),
-                };
-                if let Poll::Ready(written) = written {
-                    return Poll::Ready(written);
-                }
-                self.poll_mailbox(cx)?;
-                self.receipts.clear();
-                loop {
-                    if is_stuck
-                        && may_read_ahead
-                        && let Poll::Ready(read) =
-                            self.input_buffer.poll_more(&mut *self.stream, cx)
-                    {
-                        read?;
-                        // The client is still sending, so restart the timeout.
-                        timer = None;
-                        continue;
-                    }
-                    let time_limit = if is_stuck {
-                        self.timeouts.write
-                    } else {
-                        BUFFER_INPUT_AFTER
-                    };
-                    timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(time_limit)));
-                    if poll_timer(&mut timer, cx).is_pending() {
-                        return Poll::Pending;
-                    }
-                    if is_stuck {
-                        return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-                    }
-                    timer = None;
-                    is_stuck = true;
-                }
-            });
-            match written.await? {
-                0 if rest.is_empty() => return Ok(()),
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                written => {
-                    self.counters.lock().traffic.output_bytes += written as u64;
-                    rest = &rest[written..];
-                }
-            }
-            timer = None;
-            is_stuck = false;
-        }
-    }
-
-    /// Waits for `time`. Fails if the client disconnects or is killed, or if its access is revoked.
-    async fn wait(&mut self, time: Duration, session: &mut Session) -> io::Result<()> {
-        let mut timer = Some(Box::pin(tokio::time::sleep(time)));
-        poll_fn(|cx| {
-            self.poll_mailbox(cx)?;
-            if !session.check_login() {
-                return Poll::Ready(Err(killed()));
-            }
-            if !session.is_unauthenticated()
-                && self.input_buffer.poll_peer(&mut *self.stream, cx) == Peer::Gone
-            {
-                return Poll::Ready(Err(disconnected()));
-            }
-            if self.shutting_down {
-                return Poll::Ready(Ok(()));
-            }
-            poll_timer(&mut timer, cx).map(Ok)
-        })
-        .await
-    }
-
-    /// Fails if the client has disconnected. If the input buffer is too full to detect that, refuses the blocking
-    /// command and closes the session.
-    async fn ensure_connected(&mut self, session: &mut Session) -> io::Result<()> {
-        let peer = poll_fn(
-            |cx| match self.input_buffer.poll_peer(&mut *self.stream, cx) {
-                Peer::Sending => Poll::Pending,
-                peer => Poll::Ready(peer),
-            },
-        );
-        match peer.await {
-            Peer::Gone => return Err(disconnected()),
-            Peer::Overflowing if !session.closing => {
-                session.out.error(OVERFLOW);
-                session.closing = true;
-                session.current.blocked = None;
-            }
-            Peer::Connected | Peer::Sending | Peer::Overflowing => {}
-        }
-        Ok(())
-    }
-
-    /// Shuts down the write half and briefly drains the input. Closing with unread input would reset the connection and
-    /// could discard the last reply.
-    async fn close(&mut self) -> io::Result<()> {
-        use tokio::io::AsyncWriteExt as _;
-        // A client whose invalidations are redirected here must learn that they no longer arrive.
-        self.inbox.close();
-        let drain_input = async {
-            self.stream.shutdown().await?;
-            let mut rest = [0; 1024];
-            while self.stream.read(&mut rest).await? > 0 {}
-            Ok(())
-        };
-        tokio::time::timeout(Duration::from_millis(500), drain_input)
-            .await
-            .unwrap_or(Ok(()))
-    }
-}
-
-/// Polls an optional timer. `None` never fires.
-fn poll_timer(timer: &mut Option<Pin<Box<Sleep>>>, cx: &mut Context<'_>) -> Poll<()> {
-    match timer {
-        Some(timer) => timer.as_mut().poll(cx),
-        None => Poll::Pending,
     }
 }

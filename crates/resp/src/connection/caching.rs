@@ -11,7 +11,7 @@ use firn_service::redis::{CommandRequest, CommandResponse};
 use firn_service::store::ticket::Ticket;
 use tokio::time::timeout;
 
-use super::Socket;
+use super::socket::Socket;
 use crate::session::Session;
 
 /// The longest wait for the changefeed, which has no progress while a node that has lost its quorum reopens it.
@@ -181,4 +181,15 @@ pub(super) async fn before_replies(session: &mut Session, socket: &mut Socket) -
         append_messages(session, socket)?;
     }
     Ok(())
+}
+
+impl Socket {
+    /// Writes the replies to earlier commands, whose writes are acknowledged, before a command waits for long.
+    pub(super) async fn write_before_waiting(&mut self, session: &mut Session) -> io::Result<()> {
+        session.acked();
+        if session.caching.writes.any && session.shared.trackers.any() {
+            Box::pin(after_writes(session, self)).await?;
+        }
+        self.write(session).await
+    }
 }

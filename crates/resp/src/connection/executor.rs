@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use firn_service::Service;
 use firn_service::forwarding::Unblock;
+use firn_service::input_buffer::Peer;
 use firn_service::redis::CommandRequest;
 use tokio::time::timeout;
 
-use super::{Socket, caching};
+use super::caching;
+use super::socket::{Socket, disconnected};
 use crate::blocked::UnblockReason;
 use crate::pubsub::publish_all;
 use crate::session::Session;
 use crate::session::replies::Outcome;
-use firn_service::input_buffer::Peer;
 
 /// How long a blocked command may take to leave its queue after its client is gone. Then it is dropped, so that it
 /// consumes no element once a leader is available again.
@@ -186,10 +187,10 @@ async fn wait_blocked<T>(
         // A client that has only closed its sending side gets the data that was there when it sent the command.
         Ok((None, true)) if !has_waited => timeout(FIRST_TRY_TIMEOUT, call)
             .await
-            .map_err(|_| super::disconnected()),
+            .map_err(|_| disconnected()),
         gone => {
             let _ = timeout(LEAVE_TIMEOUT, call).await;
-            Err(gone.err().unwrap_or_else(super::disconnected))
+            Err(gone.err().unwrap_or_else(disconnected))
         }
     }
 }

@@ -8,7 +8,8 @@ use firn_service::redis::read_ahead::MAX_COMMANDS;
 use firn_service::redis::reply::{FLUSH_BYTES, ReplyStream};
 use tokio::sync::mpsc;
 
-use super::{Connection, Next, OUT_BYTES, Socket};
+use super::socket::Socket;
+use super::{Connection, Next, OUT_BYTES};
 use crate::parse::{Args, ParseStatus, Parser};
 use crate::session::{ReplyMode, Wait};
 
