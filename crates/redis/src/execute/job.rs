@@ -77,7 +77,7 @@ struct Run {
 
 /// Runs the commands of a request.
 #[derive(Debug)]
-pub(super) struct CommandJob {
+pub(crate) struct CommandJob {
     pub(super) request: Arc<CommandRequest>,
     pub(super) context: Context,
     run: Run,
@@ -114,7 +114,7 @@ pub(super) struct CommandJob {
 }
 
 impl CommandJob {
-    pub(super) fn new(redis: &Arc<Redis>, caller: &Caller, request: &Arc<CommandRequest>) -> Self {
+    pub(crate) fn new(redis: &Arc<Redis>, caller: &Caller, request: &Arc<CommandRequest>) -> Self {
         let mut context = Context::new(Arc::clone(redis), caller.clone(), &COMMANDS);
         context.out.proto = request.proto;
         context.notify_flags = request.notify_flags;

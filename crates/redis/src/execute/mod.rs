@@ -1,6 +1,6 @@
 //! Runs a [`CommandRequest`](crate::CommandRequest) as a job of the executor.
 
 pub mod detached;
-mod job;
+pub(crate) mod job;
 pub mod local;
 pub mod read_ahead;
