@@ -137,8 +137,8 @@ impl Node {
             let answer = match answer {
                 Ok(answer) => answer,
                 Err(TransportError::Unreachable(_)) => {
-                    // Suspend calls for a while. The leader may run a pre-release build, which negotiates the same protocol
-                    // version but does not support calls.
+                    // Suspend calls for a while. The leader may run a pre-release build, which negotiates the same
+                    // protocol version but does not support calls.
                     let now = self.inner.node_env.env.clock.monotonic();
                     *self.inner.forward_backoff.lock() = Some((leader.id, now + FORWARD_BACKOFF));
                     return Ok(None);

@@ -175,7 +175,7 @@ impl Core {
                 return Ok(None);
             }
             let permit = self.enter_name_queue(attempt).await?;
-            // Check the caches again after the wait: the connections of a pool present the same password at the same time.
+            // Check the caches again after the wait: a pool's connections present the same password at the same time.
             let cached = self.by_cached_password(attempt);
             if cached.is_some() || was_rejected() {
                 return Ok(cached);

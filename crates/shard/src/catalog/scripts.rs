@@ -99,8 +99,8 @@ impl Catalog {
         Box::pin(async move {
             self.members.require_membership()?;
             let own = self.members.shard_state()?.identity.shard;
-            // The copy may lack a `SCRIPT FLUSH`. Such a flush has not been acknowledged, so if shard 0 cannot tell, the
-            // flush counts as coming after this load.
+            // The copy may lack a `SCRIPT FLUSH`. Such a flush has not been acknowledged, so if shard 0 cannot tell,
+            // the flush counts as coming after this load.
             let version = if own == CATALOG_SHARD {
                 None
             } else {
