@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use firn_rdb::payload::{self, Payload};
 use firn_store::backend::ScopedNamespace;
-use mlua::{Table};
+use mlua::Table;
 
 use crate::commands::keys::scan_range;
 use crate::context::{Context, max_bulk};
