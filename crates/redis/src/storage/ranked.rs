@@ -73,9 +73,9 @@ impl Storage for Subkeys<'_> {
             Bound::Included(start.max(&self.extent.0).to_vec()),
             Bound::Excluded(end.min(&self.extent.1).to_vec()),
         );
-        let visit = |row: &[u8], _: &[u8]| Ok(visit(row));
+        let mut visit = |row: &[u8], _: &[u8]| Ok(visit(row));
         self.collection
-            .scan(self.s, bounds, reverse, true, size_hint, visit)
+            .scan(self.s, bounds, reverse, true, size_hint, &mut visit)
     }
 }
 
