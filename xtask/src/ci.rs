@@ -10,6 +10,7 @@ use std::{env, fs};
 
 use serde_json::Value;
 
+use crate::background::Background;
 use crate::steps::Steps;
 use crate::{
     Result, cargo_command, check, file_error, fuzz, long, root, run, stdout, test_times, tools,
@@ -19,8 +20,7 @@ use crate::{
 /// Where nextest reports the time of each test.
 const REPORT: &str = "target/nextest/default/junit.xml";
 
-/// The sizes of the randomized tests that `cargo xtask long` runs at length.
-const SIZES: [(&str, &str); 2] = [("MIGRATION_SCALE", "1"), ("RESP_COMMANDS", "4000")];
+const LOOM_PREEMPTIONS: &str = "1";
 
 /// The seed of the simulator's runs that differ from commit to commit.
 const COMMIT_SEED: &str = "FIRN_SIM_SEED";
@@ -29,19 +29,24 @@ const COMMIT_SEED: &str = "FIRN_SIM_SEED";
 pub(crate) fn run_parts(args: &[&str]) -> Result {
     let mut steps = Steps::default();
     match args {
-        [] => {
-            check::run_steps(&mut steps);
-            if steps.have_passed() {
-                run_tests(&mut steps);
-                run_loom(&mut steps);
-            }
-        }
+        [] => run_all_parts(&mut steps)?,
         ["checks"] => check::run_steps(&mut steps),
         ["tests"] => run_tests(&mut steps),
-        ["loom"] => run_loom(&mut steps),
+        ["loom"] => return long::loom(&["--preemptions", LOOM_PREEMPTIONS]),
         _ => return Err("ci takes one of checks, tests and loom, or nothing".into()),
     }
     steps.finish()
+}
+
+/// loom has its own target directory, so it can use the cores that the other steps leave idle.
+fn run_all_parts(steps: &mut Steps) -> Result {
+    let loom = Background::start(&["ci", "loom"])?;
+    check::run_steps(steps);
+    if steps.have_passed() {
+        run_tests(steps);
+    }
+    steps.run("the rest of loom", || loom.finish());
+    Ok(())
 }
 
 fn run_tests(steps: &mut Steps) {
@@ -51,10 +56,6 @@ fn run_tests(steps: &mut Steps) {
         steps.run("fuzz", || fuzz::fuzz(&["--seconds", "10"]));
         steps.run("slowest tests", print_slowest_tests);
     }
-}
-
-fn run_loom(steps: &mut Steps) {
-    steps.run("loom", || long::loom(&["--preemptions", "1"]));
 }
 
 fn build() -> Result {
@@ -107,10 +108,17 @@ fn nextest(args: &str) -> Result<Command> {
 
 /// `cargo xtask test`. `args` go to nextest, and may select tests.
 pub(crate) fn pool(args: &[&str]) -> Result {
-    let mut nextest = nextest("run")?;
-    for (name, size) in SIZES {
-        nextest.env(name, variable(name).as_deref().unwrap_or(size));
-    }
+    run_pool(nextest("run")?, args)
+}
+
+/// `cargo xtask full-size`: the pool, with the full form of the tests that have a short one.
+pub(crate) fn full_size_pool(args: &[&str]) -> Result {
+    let mut nextest = nextest("run --profile full-size")?;
+    long::set_variables(&mut nextest);
+    run_pool(nextest, args)
+}
+
+fn run_pool(mut nextest: Command, args: &[&str]) -> Result {
     if let Some(seed) = variable(COMMIT_SEED).or_else(seed_of_commit) {
         println!("{COMMIT_SEED}={seed}");
         nextest.env(COMMIT_SEED, seed);

@@ -44,7 +44,7 @@ pub(crate) fn check(args: &[&str]) -> Result {
         tests.env("FIRN_THIRD_RELEASE", binary(THIRD_RELEASE, third)?);
         tests.env("FIRN_SECOND_RELEASE", binary(SECOND_RELEASE, second)?);
         tests.env("FIRN_FIRST_RELEASE", binary(FIRST_RELEASE, first)?);
-        run("mixed versions", tests.env("RUST_TEST_THREADS", "1"))?;
+        crate::long::run_tests("mixed versions", tests.env("RUST_TEST_THREADS", "1"))?;
     }
     if only != Some("cluster") {
         public_api()?;

@@ -1,11 +1,11 @@
 //! Long runs of the randomized tests, and the tests that are too slow for CI.
 
 use std::env;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
 use crate::steps::Steps;
-use crate::{Result, cargo_command, fuzz, redis, run, take_flag, target};
+use crate::{Result, cargo_command, ci, fuzz, redis, run, stdout, take_flag, target};
 
 /// Time limit of a long run in seconds, unless `TEST_TIMEOUT_SECS` sets another. See `.cargo/config.toml`.
 const TIMEOUT_SECS: &str = "86400";
@@ -125,6 +125,13 @@ const BACKUPS: LongTest = LongTest {
     settings: &[("--seeds", "BACKUP_SEEDS", Some("0..100"))],
 };
 
+const PROPERTIES: LongTest = LongTest {
+    name: "properties of the engine",
+    binaries: "--package firn-engine --features zstd --lib",
+    filter: "--include-ignored",
+    settings: &[("--cases", "PROPTEST_CASES", Some("3000"))],
+};
+
 impl LongTest {
     pub(crate) fn run(&self, args: &[&str]) -> Result {
         let (release, args) = take_flag(args, "--release");
@@ -152,17 +159,47 @@ impl LongTest {
             let number = pair.get(1).filter(|text| text.parse::<u64>().is_ok());
             command.env(variable, number.ok_or(format!("{flag} needs a number"))?);
         }
-        run(self.name, &mut command)
+        run_tests(self.name, &mut command)
     }
 }
 
 /// A cargo command whose tests may run for longer than those of `cargo test`.
 fn long_command(args: &str) -> Command {
     let mut command = cargo_command(args);
+    set_variables(&mut command);
+    command
+}
+
+/// Gives tests their full size, proptest's better generator, and time.
+pub(crate) fn set_variables(command: &mut Command) {
+    command.env("FULL_SIZE_TESTS", "1");
+    command.env("PROPTEST_RNG_ALGORITHM", "cc");
     if env::var_os("TEST_TIMEOUT_SECS").is_none() {
         command.env("TEST_TIMEOUT_SECS", TIMEOUT_SECS);
     }
-    command
+}
+
+/// Runs a `cargo test` command as one step. Unlike cargo, it fails if the filter selects no test.
+pub(crate) fn run_tests(step_name: &str, command: &mut Command) -> Result {
+    let mut list = Command::new(command.get_program());
+    list.args(command.get_args());
+    if !command.get_args().any(|arg| arg == "--") {
+        list.arg("--");
+    }
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => list.env(name, value),
+            None => list.env_remove(name),
+        };
+    }
+    let names = stdout(list.arg("--list").stderr(Stdio::inherit()))?;
+    if !names.lines().any(|line| line.ends_with(": test")) {
+        let args = Vec::from_iter(command.get_args());
+        return Err(format!(
+            "{step_name}: {args:?} selects no test; correct the filter in xtask"
+        ));
+    }
+    run(step_name, command)
 }
 
 /// `cargo xtask long`.
@@ -181,9 +218,11 @@ pub(crate) fn run_all(args: &[&str]) -> Result {
         SHARDED_REDIS,
         MISTAKES,
         BACKUPS,
+        PROPERTIES,
     ] {
         steps.run(test.name, || test.run(args));
     }
+    steps.run("full size", || ci::full_size_pool(args));
     steps.run("shard model", || long_tests_of("--package firn-model"));
     steps.run("simulator's long tests", || {
         long_tests_of("--profile sim --package firn-sim")
@@ -226,7 +265,7 @@ fn first_seed_of_today() -> u64 {
 /// Runs the tests in modules named `long` of a package that `cargo test` leaves out.
 fn long_tests_of(package: &str) -> Result {
     let mut test = long_command(&format!("test {package} -- --ignored --nocapture long::"));
-    run(package, &mut test)
+    run_tests(package, &mut test)
 }
 
 pub(crate) fn cluster(args: &[&str]) -> Result {
@@ -242,7 +281,7 @@ pub(crate) fn sim(args: &[&str]) -> Result {
         let mut test =
             long_command("test --profile sim --package firn-sim --features planted-bugs");
         test.args(["--test", "sim", "--", "--nocapture", "planted"]);
-        return run("planted bugs", &mut test);
+        return run_tests("planted bugs", &mut test);
     }
     let mut simulator = cargo_command("run --quiet --profile sim --package firn-sim");
     if args.contains(&"--bug") {
@@ -259,7 +298,7 @@ pub(crate) fn loom(args: &[&str]) -> Result {
         ["--preemptions", number] if number.parse::<u8>().is_ok() => number,
         _ => return Err("loom takes --preemptions N".into()),
     };
-    run(
+    run_tests(
         "loom",
         long_command("test --package firn-engine --lib loom_tests")
             // The time goes to loom itself, so optimizing the engine would only lengthen the build.
@@ -280,4 +319,21 @@ pub(crate) fn sanitize(args: &[&str]) -> Result {
             .env("RUSTFLAGS", "-Zsanitizer=address")
             .env("CARGO_TARGET_DIR", target("sanitize")),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_filter_that_selects_no_test_fails() {
+        let run_with = |listing: &str| {
+            let mut cargo = Command::new("sh");
+            cargo.args(["-c", "echo \"$LISTING\""]);
+            run_tests("step", cargo.env("LISTING", listing))
+        };
+        run_with("crash::power_loss: test").unwrap();
+        let message = run_with("0 tests, 0 benchmarks").unwrap_err();
+        assert!(message.contains("selects no test"), "{message}");
+    }
 }

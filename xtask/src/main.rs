@@ -9,6 +9,7 @@
     reason = "a build tool uses the real file system and clock"
 )]
 
+mod background;
 mod chart;
 mod check;
 mod ci;
@@ -60,9 +61,11 @@ Generated files:
   proto           Regenerate the gRPC code from proto/
 
 Long test runs:
-  long            Run crash, model, faults, kill, cluster, redis, sim, sim --planted, loom and fuzz
-                  with their defaults, more seeds of operator mistakes and of backups, and the long
-                  tests of the simulator and of the shard model
+  long            Run full-size, crash, model, faults, kill, cluster, redis, sim, sim --planted, loom
+                  and fuzz with their defaults, more seeds of operator mistakes, of backups and of
+                  the engine's properties, and the long tests of the simulator and of the shard model
+  full-size [ARGS]
+                  Like `test`, but with the full form of the tests that CI runs in a short one
   crash [--points N] [--seed S]
                   Simulate power loss at N file operations
   model [--seeds N] [--seed S]
@@ -187,6 +190,7 @@ fn main() -> ExitCode {
         Some("http-fuzz") => clients::http_fuzz(&words),
         Some("kubernetes") => deployment::kubernetes(&words),
         Some("alerts") => deployment::alerts(&words),
+        Some("full-size") => ci::full_size_pool(&words),
         Some("test") => ci::pool(&words),
         Some("bench") => cargo("bench", &["run", "--release", "--", "bench"], rest),
         Some("workloads") => cargo(

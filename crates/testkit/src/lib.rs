@@ -32,4 +32,5 @@ pub mod redis;
 pub mod resp;
 #[cfg(feature = "server")]
 pub mod server;
+pub mod size;
 pub mod wait;

@@ -91,6 +91,7 @@ fn assert_protected_until(output: &ProcessOutput, day: i64) {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn a_backup_renews_the_locks_of_the_objects_that_it_reuses() {
     for refuses_retention in [false, true] {
         let locked = Locked::new();
@@ -123,6 +124,7 @@ fn locks_that_cannot_be_renewed_are_reported() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn a_server_renews_the_locks_and_reports_their_end() {
     let locked = Locked::new();
     locked.state().day = 31;

@@ -119,6 +119,7 @@ fn import_parses_lines_like_batch() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn documents_of_other_stores_are_read() {
     let pairs = "app/name\tFirnDB\napp/port\t8080\n";
     let consul = br#"[

@@ -50,8 +50,10 @@ fn the_rules_of_the_manual_and_the_least_ones_copy_redis_exactly_without_evictio
     let mut redis = Redis::new("--rdbcompression no --maxmemory-policy allkeys-lru");
     let mut source = redis.start();
     source.load_library();
+    let large = vec![b'x'; 400_001];
     for n in 0..30 {
-        source.run(&format!("SETRANGE large{n} 400000 x"));
+        let reply = source.call(&[b"SET", format!("large{n}").as_bytes(), &large]);
+        assert_eq!(reply.text(), "OK");
     }
     let timed = b"for i = 1, 300 do redis.call('set', i, i, 'px', 5000000 + i) end";
     source.call(&[b"EVAL", timed, b"0"]);

@@ -50,6 +50,7 @@ fn a_server_copies_from_another_one_but_not_from_itself() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn a_shard_is_no_source_for_another_shard_of_its_store() {
     let test_dir = TestDir::new();
     let [first, second] =

@@ -5,6 +5,7 @@ use std::fs;
 use firn_rdb::part::Part;
 use firn_rdb::{GroupObject, Object, PendingObject, StreamObject};
 use firn_testkit::resp::Reply;
+use firn_testkit::size::sized;
 
 use super::files::rdb_of;
 use super::follow::Follower;
@@ -14,7 +15,9 @@ use super::servers::{Client, Detail, Firn, Redis, assert_same};
 /// A server on which a command may use about 4 MiB.
 const SMALL: &str =
     "--limits-value-bytes 2MiB --limits-body-bytes 2MiB --limits-inflight-bytes 6MiB";
+/// The length of a collection that exceeds that budget, and of one that just takes two parts.
 const ELEMENTS: u64 = 66;
+const TWO_PARTS: u64 = 13;
 const ELEMENT_BYTES: usize = 100_000;
 const FAR_FUTURE_MS: u64 = 4_000_000_000_000;
 
@@ -25,12 +28,12 @@ fn element(number: u64) -> Vec<u8> {
 }
 
 /// A stream whose entries, and whose second group's pending entries, each take several parts.
-fn stream() -> Object {
+fn stream(len: u64) -> Object {
     let consumer = |number: u64| format!("{number:c<400}").into_bytes();
     let group = |name: &str, pending: u64| GroupObject {
         name: name.into(),
         last: (pending, 0),
-        read: Some(pending.min(ELEMENTS)),
+        read: Some(pending.min(len)),
         pending: Vec::from_iter((1..=pending).map(|ms| PendingObject {
             id: (ms, 0),
             consumer: consumer(ms % 2),
@@ -40,9 +43,7 @@ fn stream() -> Object {
         consumers: Vec::from_iter((0..3).map(|number| (consumer(number), 5, Some(5)))),
     };
     Object::Stream(Box::new(StreamObject {
-        entries: Vec::from_iter(
-            (1..=ELEMENTS).map(|ms| ((ms, 0), vec![b"f".to_vec(), element(ms)])),
-        ),
+        entries: Vec::from_iter((1..=len).map(|ms| ((ms, 0), vec![b"f".to_vec(), element(ms)]))),
         last: (9_000, 0),
         max_deleted: (9_000, 0),
         added: 9_000,
@@ -50,19 +51,20 @@ fn stream() -> Object {
     }))
 }
 
-/// An RDB file with a collection of 6.6 MB of each type, and small keys between them.
-fn large_file(has_field_expiry: bool) -> Vec<u8> {
-    let numbers = || 0..ELEMENTS;
+/// An RDB file with a collection of 6.6 MB of each type, and small keys between them. In the short form,
+/// `short_len` gives the number of elements of each key.
+fn large_file(has_field_expiry: bool, short_len: fn(&str) -> u64) -> Vec<u8> {
+    let numbers = |key: &str| 0..sized(short_len(key), ELEMENTS);
     let expiry = |number| (has_field_expiry && number == 7).then_some(FAR_FUTURE_MS);
-    let fields = numbers().map(|n| (n.to_string().into_bytes(), element(n), expiry(n)));
-    let scored = numbers().map(|n| (element(n), (n / 4) as f64 + 0.1));
+    let fields = numbers("hash").map(|n| (n.to_string().into_bytes(), element(n), expiry(n)));
+    let scored = numbers("zset").map(|n| (element(n), (n / 4) as f64 + 0.1));
     rdb_of(&[
         ("a", Object::String(b"first".to_vec())),
         ("hash", Object::HashWithExpiry(fields.collect())),
-        ("list", Object::List(numbers().map(element).collect())),
+        ("list", Object::List(numbers("list").map(element).collect())),
         ("n", Object::Set(vec![b"small".to_vec()])),
-        ("set", Object::Set(numbers().map(element).collect())),
-        ("stream", stream()),
+        ("set", Object::Set(numbers("set").map(element).collect())),
+        ("stream", stream(numbers("stream").end)),
         ("zset", Object::SortedSet(scored.collect())),
     ])
 }
@@ -71,7 +73,7 @@ fn large_file(has_field_expiry: bool) -> Vec<u8> {
 #[ignore = "slow: cargo xtask test"]
 fn collections_above_the_memory_budget_are_exported_in_every_format() {
     let original = Firn::start("");
-    let file = large_file(true);
+    let file = large_file(true, |key| if key == "list" { ELEMENTS } else { TWO_PARTS });
     original.run_with("import", &file).ok();
     let expected = original.client().contents(Detail::Exact);
 
@@ -112,7 +114,8 @@ fn collections_above_the_memory_budget_are_exported_in_every_format() {
 #[ignore = "slow: cargo xtask test"]
 fn the_parts_of_a_collection_come_from_another_shard() {
     let shards = Firn::two_shards();
-    shards[0].run_with("import", &large_file(true)).ok();
+    let file = large_file(true, |key| if key == "set" { ELEMENTS } else { TWO_PARTS });
+    shards[0].run_with("import", &file).ok();
     let exports = shards
         .each_ref()
         .map(|shard| shard.run("export --format dump --no-direct-routing").ok());
@@ -120,7 +123,7 @@ fn the_parts_of_a_collection_come_from_another_shard() {
     let copy = Firn::start("");
     copy.run_with("import", &exports[0]).ok();
     let original = Firn::start("");
-    original.run_with("import", &large_file(true)).ok();
+    original.run_with("import", &file).ok();
     assert_same(
         &original.client().contents(Detail::Exact),
         &copy.client().contents(Detail::Exact),
@@ -190,7 +193,10 @@ fn calls(redis: &mut Client, command: &str) -> u64 {
 #[ignore = "needs redis-server: cargo xtask redis"]
 fn collections_above_the_reply_limit_of_redis_go_in_compare_equal_and_come_out() {
     let maker = Firn::start("");
-    maker.run_with("import", &large_file(false)).ok();
+    // Half of the elements still exceed the limit of 3 MiB.
+    maker
+        .run_with("import", &large_file(false, |_| ELEMENTS / 2))
+        .ok();
     let mut redis = Redis::new("--rdbcompression no --client-output-buffer-limit normal 3mb 0 0");
     fs::write(
         redis.file("dump.rdb"),

@@ -2,7 +2,7 @@
 //! every node. Each ends in the right store or in a refusal that names the cause, and loses no acknowledged write.
 //!
 //! A seed chooses the form of `join`, the order of the mistakes, their victims, and SIGKILL or SIGTERM for each stop.
-//! `MISTAKE_SEEDS=FIRST..END` selects other seeds.
+//! `MISTAKE_SEEDS=FIRST..END` selects seeds, and makes every mistake in each.
 
 mod store;
 mod writers;
@@ -22,6 +22,8 @@ const PATIENT: &str = "--cluster-election-timeout=2s";
 const ELECTION_TIME: Duration = Duration::from_millis(1_500);
 /// How many mistakes a sharded store gets within its larger shard, unless seeds are selected.
 const DEFAULT_WITHIN_SHARD: usize = 2;
+/// After how many mistakes a run ends, unless seeds are selected.
+const DEFAULT_MISTAKES: usize = 5;
 
 /// A name, and a function that makes the mistake on a node and then does what the refusal advises.
 type Mistake = (&'static str, fn(&mut Store, usize));
@@ -419,6 +421,9 @@ fn run(seed: u64, is_sharded: bool, within: usize) {
         mistakes.push((OF_A_CLUSTER, None));
     }
     rng.shuffle(&mut mistakes);
+    if selected_seeds().is_none() {
+        mistakes.truncate(DEFAULT_MISTAKES);
+    }
     println!("MISTAKE_SEEDS={seed}..{}: {form:?}", seed + 1);
     let started_at = Instant::now();
     let mut store = Store::start(rng, form, is_sharded);

@@ -383,7 +383,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2000))]
+        #![proptest_config(ProptestConfig::with_cases(500))]
 
         /// A set of keys models the tree, and each step takes one sequence number. A skip must make progress and must
         /// not pass over a live key.

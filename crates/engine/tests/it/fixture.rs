@@ -145,3 +145,12 @@ pub(crate) fn paged() -> Options {
         ..tiny()
     }
 }
+
+/// Like `firn_testkit::size::sized`. That crate depends on the server, for which these tests should not wait.
+pub(crate) fn sized<T>(short: T, full: T) -> T {
+    if std::env::var_os("FULL_SIZE_TESTS").is_some() {
+        full
+    } else {
+        short
+    }
+}

@@ -142,6 +142,7 @@ async fn first_difference(seed: u64, name: &str) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn every_search_agrees_with_a_scan() {
     for seed in 0..3 {
         assert_eq!(first_difference(seed, "sound").await, None);

@@ -285,6 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow: cargo xtask test"]
     fn counts_stay_exact_and_scan_only_what_changed() {
         let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(ManualClock::new(1_000_000));

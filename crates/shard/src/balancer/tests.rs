@@ -154,6 +154,7 @@ fn random_model(rng: &mut Rng, has_obstacles: bool) -> Model {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn any_store_comes_to_rest_and_no_move_by_size_follows_one_by_load() {
     let mut by_load = 0;
     for seed in 0..600 {

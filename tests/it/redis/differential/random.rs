@@ -463,7 +463,7 @@ pub(crate) async fn compare(
         text.map_or(default, |text| text.parse().expect("a number"))
     };
     let (commands, seed) = (
-        number("RESP_COMMANDS", 4_000) / divisor,
+        number("RESP_COMMANDS", 1_200) / divisor,
         number("RESP_SEED", 1),
     );
     let mut collections = COMMANDS.to_vec();

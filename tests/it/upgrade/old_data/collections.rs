@@ -11,6 +11,7 @@ use std::process::Command;
 use firn_engine::formats;
 use firn_io::rng::Rng;
 use firn_testkit::process::{Server, TestDir, child, command_of, spawn_through};
+use firn_testkit::size::sized;
 use serde_json::json;
 
 use super::{Client, start};
@@ -138,7 +139,7 @@ fn change(server: &Server, model: &mut Model, seed: u64) {
     let mut client = Client::new(server, None);
     model.commands.clear();
     model.check(&mut client);
-    model.change(&mut Rng::new(seed), 60);
+    model.change(&mut Rng::new(seed), sized(20, 60));
     model.send(&mut client);
     model.check(&mut client);
 }

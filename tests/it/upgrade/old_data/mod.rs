@@ -396,16 +396,19 @@ fn data_of_the_first_release_opens() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn data_of_the_second_release_opens() {
     check(Release::Second, &fixture(Release::Second));
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn data_of_the_third_release_opens() {
     check(Release::Third, &fixture(Release::Third));
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn data_of_the_fourth_release_opens() {
     check(Release::Fourth, &fixture(Release::Fourth));
 }

@@ -355,7 +355,7 @@ fn run(seed: u64) -> BTreeMap<&'static str, u64> {
 #[test]
 #[ignore = "slow: cargo xtask test"]
 fn each_restore_equals_the_model_or_fails_with_the_cause() {
-    let seeds = std::env::var("BACKUP_SEEDS").unwrap_or("0..8".into());
+    let seeds = std::env::var("BACKUP_SEEDS").unwrap_or("0..4".into());
     let (first, end) = seeds.split_once("..").unwrap();
     let mut outcomes = BTreeMap::<_, u64>::new();
     for (outcome, count) in (first.parse().unwrap()..end.parse().unwrap()).flat_map(run) {

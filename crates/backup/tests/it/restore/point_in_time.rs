@@ -7,6 +7,7 @@ use firn_backup::Error;
 use firn_engine::{Db, SeqNo, WriteBatch, WriteOptions};
 use firn_io::fs::mem::CrashMode;
 use firn_io::rng::Rng;
+use firn_testkit::size::sized;
 
 use crate::harness::{Harness, SECRET, State, latest, state, version};
 
@@ -152,7 +153,7 @@ fn check(seed: u64) -> (usize, usize) {
 fn every_restore_point_has_the_data_of_its_time() {
     let (mut all, mut restored) = (0, 0);
     std::thread::scope(|scope| {
-        let runs: Vec<_> = (0..9)
+        let runs: Vec<_> = (0..sized(3, 9))
             .map(|seed| scope.spawn(move || check(seed)))
             .collect();
         for run in runs {
@@ -160,5 +161,8 @@ fn every_restore_point_has_the_data_of_its_time() {
             (all, restored) = (all + found.0, restored + found.1);
         }
     });
-    assert!(restored > 100 && restored * 2 > all, "{restored} of {all}");
+    assert!(
+        restored > sized(33, 100) && restored * 2 > all,
+        "{restored} of {all}"
+    );
 }

@@ -69,6 +69,7 @@ fn spans_survive_restarts_and_failover_and_restore_the_same_versions() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn every_time_restores_whole_transfers_although_the_clocks_differ() {
     for skews_ms in [[0, 0], [0, 2_500], [3_500, 0]] {
         let mut world = two_shards(skews_ms);

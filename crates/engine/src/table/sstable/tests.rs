@@ -280,7 +280,7 @@ fn apply(iter: &mut TableIter, step: &Move) -> Result<()> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
     #[ignore = "slow: cargo xtask test"]

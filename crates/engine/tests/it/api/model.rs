@@ -547,7 +547,7 @@ fn seeds(default: u64) -> Vec<u64> {
 #[test]
 #[ignore = "slow: cargo xtask test"]
 fn random_histories_agree_with_an_ordered_map() {
-    for seed in seeds(4) {
+    for seed in seeds(1) {
         for (name, options) in option_sets() {
             history(seed, name, &options, 1500);
         }

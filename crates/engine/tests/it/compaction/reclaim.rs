@@ -8,7 +8,7 @@ use firn_engine::{Compression, Db, Options, ScanOptions, WriteBatch, WriteOption
 use firn_io::rng::Rng;
 use proptest::prelude::*;
 
-use crate::fixture::{DIR, Fixture, START_MS, tiny};
+use crate::fixture::{DIR, Fixture, START_MS, sized, tiny};
 
 fn key(number: u64) -> Vec<u8> {
     format!("key{number:08}").into_bytes()
@@ -214,6 +214,7 @@ fn stored_bytes(fixture: &Fixture) -> u64 {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn hidden_values_are_reclaimed_without_further_writes() {
     type Change = fn(&Fixture, &Db, u64, usize);
     let shrink: Change = |fixture, db, keys, _| put_random(fixture, db, keys, 4);
@@ -436,7 +437,7 @@ fn the_first_key_after_many_deleted_ones_costs_few_steps() {
             for n in 0..100 {
                 db.put(&queue_key(n), b"job").unwrap();
             }
-            for n in 0..KEYS {
+            for n in 0..sized(KEYS / 4, KEYS) {
                 assert_eq!(first_key(), Some(queue_key(n)));
                 let mut batch = WriteBatch::new();
                 let taken = queue_key(n);

@@ -193,7 +193,7 @@ fn step_of(total: u64) -> u64 {
     let wanted = std::env::var("FIRN_FAULT_POINTS")
         .ok()
         .and_then(|n| n.parse().ok())
-        .unwrap_or(150);
+        .unwrap_or(60);
     (total / wanted).max(1)
 }
 
@@ -503,7 +503,7 @@ fn a_flipped_bit_in_any_byte_is_found() {
                 continue;
             }
             let is_inside = offset >= 64 && offset + 64 < len;
-            if !is_long && is_inside && !rng.one_in(8) {
+            if !is_long && is_inside && !rng.one_in(32) {
                 continue;
             }
             let damaged = disk.fork();

@@ -10,7 +10,7 @@ use firn_io::fs::fault::{FaultFs, Verdict};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::Rng;
 
-use crate::fixture::{DIR, Fixture, tiny};
+use crate::fixture::{DIR, Fixture, sized, tiny};
 use crate::integrity::verify::{Contents, key, layered, sample, upside_down, verify};
 
 fn repair(disk: &MemFs) -> RepairReport {
@@ -208,7 +208,7 @@ fn damage_each_table(disk: &MemFs, written: &Contents) {
     // Sample about eight tables.
     for path in tables.iter().step_by(1 + tables.len() / 8) {
         let len = disk.read_file(path).unwrap().len() as u64;
-        let mut offsets: Vec<u64> = (0..12).map(|_| rng.below(len)).collect();
+        let mut offsets: Vec<u64> = (0..sized(3, 12)).map(|_| rng.below(len)).collect();
         offsets.extend([len - 1, len - 40, len - 100]);
         for offset in offsets {
             let disk = disk.fork();
@@ -450,6 +450,7 @@ fn damages() -> Vec<(&'static str, MemFs)> {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn a_crash_at_any_operation_of_a_repair_loses_no_data() {
     for (name, damaged) in damages() {
         // Make the damaged state durable.

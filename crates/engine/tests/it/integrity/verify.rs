@@ -18,7 +18,7 @@ use firn_io::fs::fault::{Fault, FaultFs, OpKind, Rule};
 use firn_io::fs::mem::MemFs;
 use firn_io::rng::Rng;
 
-use crate::fixture::{DIR, Fixture, START_MS, tiny};
+use crate::fixture::{DIR, Fixture, START_MS, sized, tiny};
 
 /// The expected keys and values, by namespace.
 pub(crate) type Contents = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
@@ -273,10 +273,10 @@ fn a_flipped_bit_in_any_byte_is_found_and_its_file_named() {
             bytes.len()
         };
         for offset in 0..bytes.len() {
-            if is_log && (offset >= used || !rng.one_in(4)) && !rng.one_in(2000) {
+            if is_log && (offset >= used || !rng.one_in(sized(32, 4))) && !rng.one_in(2000) {
                 continue;
             }
-            if !is_log && !is_manifest && !rng.one_in(3) {
+            if !is_log && !is_manifest && !rng.one_in(sized(12, 3)) {
                 continue;
             }
             let found = is_found(&disk, &path, offset as u64, rng.below(8) as u8);

@@ -117,6 +117,7 @@ async fn a_lost_piece_causes_an_error_and_the_key_can_be_written_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow: cargo xtask test"]
 async fn a_path_with_an_enormous_result_fails_and_changes_nothing() {
     let redis = redis();
     let nested = format!("{}{}", "[".repeat(100), "]".repeat(100));

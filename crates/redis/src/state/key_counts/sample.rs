@@ -209,6 +209,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: cargo xtask test"]
     fn estimates_follow_overwrites_deletes_expiry_and_range_deletes() {
         let store = Store::new(0);
         let ns = &store.ns;

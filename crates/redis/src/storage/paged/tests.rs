@@ -65,6 +65,7 @@ async fn paged_hash(redis: &Arc<Redis>) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow: cargo xtask test"]
 async fn a_hash_keeps_its_order_and_leaves_no_pages_behind() {
     let mut most_pages = 0;
     for seed in 0..6 {
@@ -101,6 +102,7 @@ async fn a_hash_keeps_its_order_and_leaves_no_pages_behind() {
 }
 
 #[tokio::test]
+#[ignore = "slow: cargo xtask test"]
 async fn overwriting_one_field_agrees_with_the_general_path() {
     let redis = redis();
     let mut rng = Rng::new(7);
@@ -162,6 +164,7 @@ async fn a_list_that_is_its_own_source_and_target_keeps_its_elements() {
 }
 
 #[tokio::test]
+#[ignore = "slow: cargo xtask test"]
 async fn one_changed_element_logs_few_bytes_in_every_type() {
     const CHANGES: u64 = 200;
     // `#` is the element, `@` a random number.

@@ -1,7 +1,7 @@
 //! Causes the conditions of `deploy/prometheus/alerts.yml` on running servers, and watches their metrics.
 //!
-//! A doc comment "Alerts: ..." lists the rules that a test covers. `tests/it/server/deploy.rs` checks that every rule is
-//! in such a list, and that the test names a metric of the rule.
+//! A doc comment "Alerts: ..." lists the rules that a test covers. `tests/it/server/deploy.rs` checks that every rule
+//! is in such a list, and that the test names a metric of the rule.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -184,6 +184,7 @@ async fn each_reply_beside_a_shard_that_is_down_is_true() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_key_that_expires_during_a_transaction_over_shards_costs_no_reply() {
     let store = Store::split_at_m([1, 1]).await;
     let mut client = store.resp(0).await;

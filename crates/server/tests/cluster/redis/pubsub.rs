@@ -286,6 +286,7 @@ async fn an_invalidation_precedes_every_reply_that_could_show_the_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_refused_channel_name_reaches_no_node_and_spares_its_pipeline() {
     let cluster = Store::three_nodes().await;
     let mut listeners = on_every_node(&cluster, "PSUBSCRIBE a*").await;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use firn_io::rng::Rng;
 use firn_testkit::resp::{Reply, Resp};
 use firn_testkit::server::Store;
+use firn_testkit::size::sized;
 use firn_testkit::wait::eventually;
 
 use crate::shards::mover::run;
@@ -74,6 +75,7 @@ async fn write_at_random(resp: &mut Resp, rng: &mut Rng) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn searches_agree_with_scans_across_builds_moves_and_a_failover() {
     let mut store = Store::split_at_m([3, 1]).await;
     let mut rng = Rng::new(7);
@@ -93,7 +95,7 @@ async fn searches_agree_with_scans_across_builds_moves_and_a_failover() {
             _ => drop(store.move_range("default", "a2", "z1", 1).await),
         }
         assert_agrees_with_scan(&mut resp, &format!("round {round}")).await;
-        for _ in 0..12 {
+        for _ in 0..sized(4, 12) {
             let lines = write_at_random(&mut resp, &mut rng).await;
             assert_agrees_with_scan(&mut resp, &format!("round {round}, after {:.40}", lines[0]))
                 .await;

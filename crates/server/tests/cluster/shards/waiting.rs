@@ -7,6 +7,7 @@ use std::time::Duration;
 use firn_server::config::Config;
 use firn_testkit::resp::{Reply, Resp, bulk, encode, ok};
 use firn_testkit::server::{At, Fate, Store};
+use firn_testkit::size::sized;
 use firn_testkit::wait::eventually;
 
 use crate::redis::stream_groups::check_lost_streams;
@@ -171,7 +172,7 @@ async fn a_client_that_needs_a_shard_that_is_down_does_not_hold_up_the_others() 
 async fn a_writer_sees_the_end_of_the_linked_moves_that_it_causes() {
     let store = Store::split_at_m([1, 1]).await;
     let mut writer = store.resp((0, 0)).await;
-    for round in 0..200 {
+    for round in 0..sized(40, 200) {
         let mut first = block(
             &store,
             (0, 0),

@@ -121,6 +121,7 @@ async fn repeated_inputs_count_as_often_as_they_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_pattern_that_takes_quadratic_time_is_refused() {
     let (server, mut client) = start().await;
     let name = "a".repeat(6_000);

@@ -9,6 +9,7 @@ use firn_service::redis::table::COMMANDS;
 use firn_testkit::checks::atomicity::samples::{self, KEYS, WRITES};
 use firn_testkit::checks::atomicity::{CommandLine, is_error, multi, run, words};
 use firn_testkit::resp::{Reply, Resp, encode};
+use firn_testkit::size::sized;
 
 use super::start;
 
@@ -234,7 +235,9 @@ async fn probe_all(lines: &[&str]) {
     let (server, mut client) = start().await;
     samples::create(&mut client).await;
     let mut rng = Rng::new(40);
-    for line in lines {
+    // The short form gives each argument a third of the values, and each command a third of the keys.
+    let stride = sized(3, 1);
+    for (number, line) in lines.iter().enumerate() {
         let valid = samples::command(&mut client, line).await;
         let reply = probe(&mut client, &valid).await;
         assert!(
@@ -251,13 +254,17 @@ async fn probe_all(lines: &[&str]) {
             if writes {
                 samples::reset_keys_of(&mut client, line).await;
             }
-            for extreme in EXTREMES {
+            for extreme in EXTREMES
+                .into_iter()
+                .skip((number + at) % stride)
+                .step_by(stride)
+            {
                 let mut command = valid.clone();
                 command[at] = extreme.into();
                 probe(&mut client, &command).await;
             }
         }
-        for key in KEYS {
+        for key in KEYS.into_iter().skip(number % stride).step_by(stride) {
             let mut command = valid.clone();
             for &at in &variable_positions {
                 if rng.one_in(2) {
@@ -299,6 +306,7 @@ async fn reads_survive_extreme_arguments() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn damaged_payloads_are_refused_or_usable() {
     let (server, mut client) = start().await;
     let setup = [

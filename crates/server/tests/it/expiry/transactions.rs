@@ -266,6 +266,7 @@ async fn watch_of_a_stream_ignores_only_its_consumers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_script_whose_client_has_left_is_not_repeated() {
     let (server, _, mut client) = start().await;
     // The first run lasts until the key changes. A second one would never end.

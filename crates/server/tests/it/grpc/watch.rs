@@ -380,6 +380,7 @@ async fn a_large_change_counts_against_the_budget_until_it_is_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn stalled_watches_are_reset_when_another_needs_their_memory() {
     let server = server_with_a_huge_change().await;
     let mut stalled = Vec::new();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use firn_client::{Batch, ScanOptions};
 use firn_testkit::http::Reply;
 use firn_testkit::server::Running;
+use firn_testkit::size::sized;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -226,9 +227,11 @@ async fn a_stream_has_every_entry_and_a_trailer() {
 #[ignore = "slow: cargo xtask test"]
 async fn a_stalled_reader_does_not_hold_resources() {
     let server = Running::start().await;
-    fill(&server, 100_000, &"x".repeat(500)).await;
+    let entries = sized(40_000, 100_000);
+    let stalled = sized(10, 40);
+    fill(&server, entries, &"x".repeat(500)).await;
     let mut readers = Vec::new();
-    for _ in 0..40 {
+    for _ in 0..stalled {
         let mut stream = server.connect().await;
         stream
             .write_all(b"GET /v1/range HTTP/1.1\r\nhost: localhost\r\naccept: application/x-ndjson\r\n\r\n")
@@ -241,7 +244,7 @@ async fn a_stalled_reader_does_not_hold_resources() {
     }
     // The server keeps serving while the readers are stalled.
     assert_eq!(server.get("/v1/keys/key00000007").await.status, 200);
-    assert!(server.metric("firn_requests_in_flight").await >= 40);
+    assert!(server.metric("firn_requests_in_flight").await >= stalled);
     // One reader resumes and receives the whole range.
     let mut slow_reader = readers.pop().unwrap();
     slow_reader.shutdown().await.unwrap();
@@ -250,7 +253,9 @@ async fn a_stalled_reader_does_not_hold_resources() {
         .await
         .unwrap()
         .unwrap();
-    assert!(String::from_utf8_lossy(&rest).contains("{\"end\":true,\"count\":100000,"));
+    assert!(
+        String::from_utf8_lossy(&rest).contains(&format!("{{\"end\":true,\"count\":{entries},"))
+    );
     // The other readers disconnect, which ends their requests.
     drop(readers);
     // The request for the metrics counts as one.

@@ -343,6 +343,7 @@ async fn stalled_watches_take_at_most_half_of_the_budget_and_miss_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn one_stalled_watch_pauses_no_other() {
     let server = Running::start_with(|config| {
         config.limits.inflight_bytes = 32 << 20;
@@ -389,6 +390,7 @@ pub(crate) async fn check_stalled_watches_give_way(server: &Running) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn stalled_watches_are_disconnected_when_another_needs_their_memory() {
     let server = server_with_a_huge_change().await;
     let first = Lines::open(&server, "/v1/watch?from=1", "").await;

@@ -73,6 +73,7 @@ pub(crate) async fn pipeline_of_http(address: SocketAddr) {
 
 /// A connection stalls while others hold the in-flight memory budget, and resumes when they release it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_stalled_connection_resumes_when_memory_is_released() {
     const CHUNK_BYTES: usize = 32 << 10;
     let server = Running::start().await;

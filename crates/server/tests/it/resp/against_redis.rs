@@ -544,7 +544,7 @@ async fn replies_match_redis() {
         config.durability = firn_engine::Durability::Buffered;
     })
     .await;
-    let commands = setting("RESP_COMMANDS", 4_000) as usize;
+    let commands = setting("RESP_COMMANDS", 1_200) as usize;
     let seed = setting("RESP_SEED", 1);
     compare(seed, commands, 2, &redis, &server).await;
     compare(seed + 1, commands, 3, &redis, &server).await;

@@ -26,6 +26,7 @@ fn long_name() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn every_pattern_has_a_step_limit() {
     let server = Running::start().await;
     let mut resp = connect(&server).await;
@@ -56,6 +57,7 @@ async fn every_pattern_has_a_step_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn the_step_limit_loses_no_message_silently() {
     let server = Running::start().await;
     let mut resp = connect(&server).await;

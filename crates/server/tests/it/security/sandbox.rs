@@ -314,6 +314,7 @@ async fn a_script_changes_nothing_that_the_next_one_sees() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn limits_of_shared_threads_do_not_change_results() {
     all_return(&[
         ("return tostring(pcall(string.rep, 'x', 2e7))", "true"),

@@ -115,6 +115,7 @@ async fn compare_cold_with_warm(mode: Mode, slow: &SlowServer) {
 }
 
 #[tokio::test]
+#[ignore = "slow: cargo xtask test"]
 async fn commands_on_cold_data() {
     compare_cold_with_warm(Mode::Direct, &SlowServer::start(|_| {}).await).await;
 }

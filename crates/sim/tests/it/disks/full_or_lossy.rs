@@ -9,6 +9,7 @@ use firn_io::rng::Rng;
 use firn_replica::{Error, MemberChange, Replicator, Role};
 use firn_sim::cluster::{delete_range, member, put};
 use firn_sim::recovery_checks;
+use firn_testkit::size::sized;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::scenarios::{booted, change, fill, finish, follower_of, load, promote, simulate};
@@ -20,7 +21,7 @@ fn s10_enospc() {
     simulate(async {
         let (mut cluster, leader) = booted(10, 3).await;
         let load = load(&mut cluster);
-        for free_bytes in [0, 4 << 10, 20 << 10, 60 << 10] {
+        for free_bytes in sized(vec![0, 20 << 10], vec![0, 4 << 10, 20 << 10, 60 << 10]) {
             for id in [leader, follower_of(&cluster, leader)] {
                 let disk = &cluster.machines[&id].disk;
                 disk.set_capacity(disk.used_bytes() + free_bytes);

@@ -11,6 +11,7 @@ use firn_replica::{NodeId, Replicator};
 use firn_sim::client::{Load, LoadSettings};
 use firn_sim::cluster::{Cluster, put};
 use firn_sim::corruption::{Target, files};
+use firn_testkit::size::sized;
 use tokio::time::sleep;
 
 use crate::scenarios::{booted, fill, finish, simulate};
@@ -153,7 +154,7 @@ fn s39_two_builds() {
         }
         // The scenario lasts minutes, and needs few requests.
         let settings = LoadSettings {
-            think_ms: 300,
+            think_ms: sized(1_500, 300),
             ..LoadSettings::default()
         };
         let load = Load::start(&mut cluster, settings);

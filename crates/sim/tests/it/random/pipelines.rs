@@ -4,6 +4,7 @@ use firn_sim::history::Counts;
 use firn_sim::pipelines::swarm::PipelinePlan;
 use firn_sim::runtime::run_pipeline_plan;
 use firn_sim::swarm::Report;
+use firn_testkit::size::sized;
 
 fn run_checked(plan: PipelinePlan) -> Report {
     let seed = plan.store.seed;
@@ -46,11 +47,11 @@ fn a_seed_repeats_exactly() {
 #[test]
 #[ignore = "slow: cargo xtask test"]
 fn the_replies_of_a_cluster_are_true() {
-    run_all((0..12).map(|seed| PipelinePlan::new(seed, [3, 5][seed as usize % 2])));
+    run_all((0..sized(4, 12)).map(|seed| PipelinePlan::new(seed, [3, 5][seed as usize % 2])));
 }
 
 #[test]
 #[ignore = "slow: cargo xtask test"]
 fn the_replies_of_shards_are_true() {
-    run_all((0..12).map(PipelinePlan::sharded));
+    run_all((0..sized(4, 12)).map(PipelinePlan::sharded));
 }

@@ -9,6 +9,7 @@ use firn_sim::history::Counts;
 use firn_sim::runtime::run_plan;
 use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::{Fault, Plan, Report};
+use firn_testkit::size::sized;
 
 fn run_checked(plan: Plan) -> Report {
     let (seed, nodes) = (plan.seed, plan.nodes);
@@ -36,20 +37,28 @@ fn run_with_faults(faults: &[Fault], seeds: std::ops::Range<u64>) -> u64 {
     happened
 }
 
-/// Runs the lines of `regressions.txt` whose second word is `nodes`.
+/// CI takes `FIRN_SIM_SEED` from the commit's hash, so that each commit tries other histories.
+fn seed_of_commit() -> u64 {
+    std::env::var("FIRN_SIM_SEED").map_or(0, |text| text.parse().expect("a seed"))
+}
+
+/// Runs the lines of `regressions.txt` whose second word is `nodes`. The short form runs one, which the commit chooses.
 fn run_regression_seeds(nodes: &str) {
     let list = include_str!("../../regressions.txt");
     let lines = list.lines().filter(|line| !line.starts_with('#'));
+    let mut seeds = Vec::new();
     for line in lines.filter(|line| !line.trim().is_empty()) {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let seed = words[0].parse().expect("a seed");
         assert!(
             ["3", "5", "shards"].contains(&words[1]),
             "no test runs {line}"
         );
-        if words[1] != nodes {
-            continue;
+        if words[1] == nodes {
+            seeds.push(words[0].parse().expect("a seed"));
         }
+    }
+    let chosen = seeds[seed_of_commit() as usize % seeds.len()];
+    for seed in sized(vec![chosen], seeds) {
         match nodes {
             "shards" => crate::shards::scenarios::run_checked(ShardPlan::new(seed)),
             nodes => run_checked(Plan::new(seed, nodes.parse().expect("nodes"))),
@@ -72,10 +81,9 @@ fn regression_seeds_of_shards_pass() {
     run_regression_seeds("shards");
 }
 
-/// CI takes `FIRN_SIM_SEED` from the commit's hash, so that each commit tries other histories.
 #[test]
 fn the_seeds_of_this_commit_pass() {
-    let first = std::env::var("FIRN_SIM_SEED").map_or(0, |text| text.parse().expect("a seed"));
+    let first = seed_of_commit();
     run_checked(Plan::new(first, 3));
     run_checked(Plan::new(first + 1, 5));
     crate::shards::scenarios::run_checked(ShardPlan::new(first));
@@ -137,7 +145,11 @@ mod long {
 
 /// Runs each seed twice, and requires different seeds to differ.
 fn check_determinism(seeds: std::ops::Range<u64>) {
-    let run = |seed| run_plan(Plan::new(seed, 3));
+    let run = |seed| {
+        let mut plan = Plan::new(seed, 3);
+        plan.length = sized(Duration::from_secs(2), plan.length);
+        run_plan(plan)
+    };
     let mut traces = BTreeSet::new();
     for seed in seeds {
         let report = run(seed);
@@ -177,7 +189,7 @@ fn a_seed_is_deterministic_across_processes() {
             .find_map(|line| line.trim().strip_prefix("trace: "));
         trace.expect("a trace").trim_end_matches(',').to_owned()
     };
-    for seed in [5, 9] {
+    for seed in sized(vec![5], vec![5, 9]) {
         let in_process = run_plan(Plan::new(seed, 5)).trace.to_string();
         assert_eq!(in_process, trace(seed));
     }
@@ -185,17 +197,17 @@ fn a_seed_is_deterministic_across_processes() {
 
 #[test]
 fn s02_leader_powerloss_fast_restart() {
-    assert!(run_with_faults(&[Fault::LeaderBlink, Fault::SlowLog], 0..4) > 10);
+    assert!(run_with_faults(&[Fault::LeaderBlink, Fault::SlowLog], 0..sized(2, 4)) > sized(5, 10));
 }
 
 #[test]
 fn s03_cluster_powerloss() {
-    assert!(run_with_faults(&[Fault::Blackout], 0..4) > 2);
+    assert!(run_with_faults(&[Fault::Blackout], 0..sized(2, 4)) > sized(1, 2));
 }
 
 #[test]
 fn s19_flapping() {
-    for seed in 0..2 {
+    for seed in 0..sized(1, 2) {
         let mut plan = Plan::new(seed, 5);
         plan.faults = [Fault::Flap].into();
         let report = run_checked(plan);
@@ -221,7 +233,7 @@ fn run_many_clients(seeds: u64) {
 
 #[test]
 fn many_clients_under_faults() {
-    run_many_clients(2);
+    run_many_clients(1);
 }
 
 #[test]
@@ -229,8 +241,8 @@ fn s20_duplicate_reorder_delay() {
     assert!(
         run_with_faults(
             &[Fault::Repeat, Fault::Delay, Fault::Loss, Fault::Kill],
-            0..4
-        ) > 10
+            0..sized(2, 4)
+        ) > sized(5, 10)
     );
 }
 
@@ -243,5 +255,5 @@ fn s23_s24_s25_leases_and_leaders() {
         Fault::Partition,
         Fault::Pause,
     ];
-    assert!(run_with_faults(&faults, 0..6) > 10);
+    assert!(run_with_faults(&faults, 0..sized(2, 6)) > sized(3, 10));
 }

@@ -8,6 +8,7 @@ use firn_replica::node::ENTRIES_IN_FLIGHT;
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Error, Replicator};
 use firn_sim::cluster::put;
+use firn_testkit::size::sized;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::scenarios::{booted, follower_of, simulate};
@@ -15,6 +16,7 @@ use crate::scenarios::{booted, follower_of, simulate};
 /// Runs `count` closed-loop clients with a random think time in `millis`. Returns the average number of writes per
 /// entry and the highest latency.
 fn clients(count: u64, millis: std::ops::Range<u64>) -> (f64, Duration) {
+    let rounds: u64 = sized(50, 200);
     simulate(async {
         let (cluster, leader) = booted(count, 3).await;
         let node = cluster.node(leader);
@@ -26,7 +28,7 @@ fn clients(count: u64, millis: std::ops::Range<u64>) -> (f64, Duration) {
             writers.push(tokio::spawn(async move {
                 let mut rng = Rng::new(id);
                 let mut longest = Duration::ZERO;
-                for n in 0..200_u64 {
+                for n in 0..rounds {
                     let micros = rng.between(millis.start * 1000, millis.end * 1000 - 1);
                     sleep(Duration::from_micros(micros)).await;
                     let started = Instant::now();
@@ -42,9 +44,9 @@ fn clients(count: u64, millis: std::ops::Range<u64>) -> (f64, Duration) {
             longest = longest.max(writer.await.unwrap());
         }
         let after = node.stats();
-        assert_eq!(after.writes - before.writes, count * 200);
+        assert_eq!(after.writes - before.writes, count * rounds);
         let entries = (after.entries - before.entries) as f64;
-        ((count * 200) as f64 / entries, longest)
+        ((count * rounds) as f64 / entries, longest)
     })
 }
 

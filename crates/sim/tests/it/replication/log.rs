@@ -11,6 +11,7 @@ use firn_replica::{MemberChange, NodeId, Outcome, Replicator, Role, Write};
 use firn_sim::cluster::{Cluster, Settings, member, put};
 use firn_sim::corruption::{Target, files};
 use firn_sim::net::{HEALTHY, NetworkFaults};
+use firn_testkit::size::sized;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -213,14 +214,14 @@ fn the_log_is_bounded_despite_an_idle_namespace() {
         batch.put(idle, b"once", b"and never again").unwrap();
         node.propose(Write::batch(&mut batch)).await.unwrap();
         let mut max = 0;
-        for round in 0..10 {
+        for round in 0..sized(5, 10) {
             fill(&cluster, leader, 300).await;
             for (id, bytes) in log_sizes(&cluster) {
                 assert!(bytes < 300 << 10, "node {id}, round {round}: {bytes} bytes");
                 max = max.max(bytes);
             }
         }
-        // A megabyte was written in total, and the log exceeded its snapshot threshold.
+        // More than the bound was written in total, and the log exceeded its snapshot threshold.
         assert!(max > 48 << 10, "{max}");
         cluster.settle().await.unwrap();
         for id in 1..=3 {

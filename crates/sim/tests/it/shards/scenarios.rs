@@ -19,6 +19,7 @@ use firn_sim::shards::operator::start_move;
 use firn_sim::shards::store::{EAGER_BALANCER, Store, StorePlan, ask};
 use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::Report;
+use firn_testkit::size::sized;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
@@ -102,7 +103,7 @@ fn check_determinism(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn a_sharded_seed_is_deterministic() {
-    check_determinism(0..2);
+    check_determinism(0..sized(1, 2));
 }
 
 /// A run without faults counts a failed request as a violation.
@@ -117,8 +118,8 @@ fn without_faults(seed: u64) -> ShardPlan {
 #[test]
 fn s30_without_faults_no_request_fails_during_moves() {
     run_plans(
-        (0..3).map(without_faults),
-        &[("accept", 30), ("commit", 30)],
+        (0..sized(1, 3)).map(without_faults),
+        &[("accept", sized(10, 30)), ("commit", sized(10, 30))],
     );
 }
 
@@ -249,7 +250,8 @@ fn take_majority(store: &mut Store, cluster: usize) {
 fn s31_a_move_continues_after_a_leader_dies_at_any_step() {
     let steps = ["freeze", "open", "copy", "release", "accept", "close"];
     for (seed, step) in steps.into_iter().enumerate() {
-        for victim in [FIRST, SOURCE, TARGET] {
+        let shards = vec![FIRST, SOURCE, TARGET];
+        for victim in sized(vec![shards[(seed + 1) % shards.len()]], shards) {
             simulate(async {
                 let mut store = three_shards(seed as u64).await;
                 let elements = move_until(&mut store, step).await;
