@@ -198,6 +198,7 @@ fn an_early_signal_leaves_no_temporary_directory() {
 }
 
 /// The first Ctrl-C starts a cleanup that waits for the stopped server. The second exits without it.
+#[cfg(target_os = "linux")]
 #[test]
 fn a_second_signal_ends_a_benchmark_at_once() {
     child::stop_ignoring_signals();

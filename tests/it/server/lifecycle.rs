@@ -362,12 +362,8 @@ fn a_ttl_uses_the_server_clock() {
 /// The number of idle connections to open: as many as the file limit allows, at most 10,000.
 fn idle_connections() -> usize {
     const OTHERS: usize = 300;
-    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let line = limits
-        .lines()
-        .find(|line| line.starts_with("Max open files"));
-    let soft = line.and_then(|line| line.split_whitespace().nth(3)?.parse::<usize>().ok());
-    soft.map_or(500, |soft| soft.saturating_sub(OTHERS).min(10_000))
+    let limit = firn_io::fs::os::descriptors::limit().unwrap_or(u64::MAX);
+    (limit as usize).saturating_sub(OTHERS).min(10_000)
 }
 
 #[test]

@@ -1,11 +1,9 @@
 //! Server output when the destination is closed, full or not being read.
 
-use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader};
-use std::process::Stdio;
 
 use firn_testkit::http::Connection;
-use firn_testkit::process::{Server, TestDir, command, spawn};
+use firn_testkit::process::{Server, TestDir, spawn};
 
 /// The number of dropped log lines, from the server's metrics.
 fn dropped_log_lines(http: &mut Connection) -> u64 {
@@ -44,7 +42,19 @@ fn an_unwritable_log_does_not_affect_requests() {
     overflow_log(&server);
     server.signal("TERM");
     assert_eq!(server.wait(), 0);
-    // The log's disk is full.
+}
+
+/// macOS has no `/dev/full`.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_log_on_a_full_disk_does_not_affect_requests() {
+    use std::fs::OpenOptions;
+    use std::process::Stdio;
+
+    use firn_testkit::process::command;
+
+    let test_dir = TestDir::new();
+    let args = ["--log-level", "debug"];
     let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
     let child = command()
         .args(["serve", "--http", "127.0.0.1:0", "--resp", "off"])
