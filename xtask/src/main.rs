@@ -9,6 +9,7 @@
     reason = "a build tool uses the real file system and clock"
 )]
 
+mod arm;
 mod background;
 mod chart;
 mod check;
@@ -53,6 +54,8 @@ Checks:
                   Test upgrades from earlier releases, and compare the public Rust API with the
                   previous release. Builds the previous (--old) and the three earlier releases
                   unless you pass their binaries
+  arm [BINARY]    Build for ARM Linux. Under qemu, run the README's examples, kill a loaded server,
+                  and form a cluster with two native nodes. Installs its tools with apt-get
 
 Generated files:
   fix             Apply clippy's fixes, format the code, and run `docs`
@@ -136,16 +139,22 @@ Other:
                   shards cost, or how the balancer spreads a store
 
 Packages and releases:
-  package [--binary FILE] [--image] [--lintian]
+  package [--binary FILE] [--image] [--lintian] [--newer-glibc]
                   Build a tarball and a Debian package in target/package. --image also builds the
-                  container image (needs Docker). --lintian checks the Debian package
+                  container image (needs Docker). --lintian checks the Debian package. Fails if the
+                  binary needs a glibc after 2.34, unless you pass --newer-glibc. On macOS, builds
+                  only the tarball
+  test-packages [BINARY]
+                  Run `package`, and build the image with buildah. Each must serve a put and a get,
+                  the tarball also with glibc 2.34. On Linux, needs root or sudo, and installs its
+                  tools with apt-get and micromamba
   licences        Print the licences of the binary's dependencies
   release check TAG
                   Check that TAG is this version, and that the changelog and the chart name it
   release crates  Package the crates and build each from its package. Publishes nothing
-  release packages
+  release packages [BINARY]
                   Run `package --image --lintian`, and copy the results to target/release-files.
-                  Installs lintian with apt-get if it is missing
+                  Installs lintian with apt-get if it is missing. On macOS, only the tarball
   release assemble
                   Add the chart and SHA256SUMS to target/release-files
   release publish TAG
@@ -200,6 +209,8 @@ fn main() -> ExitCode {
         ),
         Some("licences") => package::print_licences(),
         Some("package") => package::package(rest),
+        Some("test-packages") => package::test_packages(&words),
+        Some("arm") => arm::test(&words),
         Some("release") => release::release(&words),
         Some("help" | "--help" | "-h") => {
             print!("{HELP}");

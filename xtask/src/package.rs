@@ -1,17 +1,19 @@
 //! `cargo xtask package`: builds a tarball, a Debian package and, with `--image`, a container image.
 //!
 //! All three contain the same stripped binary. The manual pages, the shell completions and the list of required
-//! libraries are derived from that binary, so they always match it.
+//! libraries are derived from that binary, so they always match it. macOS gets only the tarball.
 
 mod deb;
 mod docs;
 mod elf;
 mod licences;
 mod links;
+mod macos;
 mod site;
 mod stage;
+mod trial;
 
-use std::env::consts::ARCH;
+use std::env::consts::{ARCH, OS};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -40,17 +42,21 @@ struct Options {
     image: bool,
     /// Whether to check the Debian package with lintian.
     lintian: bool,
+    /// Whether the binary may need a glibc after [`elf::OLDEST_GLIBC`].
+    newer_glibc: bool,
 }
 
 impl Options {
     fn parse(args: &[String]) -> Fallible<Self> {
-        const USAGE: &str = "usage: cargo xtask package [--binary FILE] [--image] [--lintian]";
+        const USAGE: &str =
+            "usage: cargo xtask package [--binary FILE] [--image] [--lintian] [--newer-glibc]";
         let mut options = Self::default();
         let mut args = args.iter();
         while let Some(arg) = args.next() {
             match arg.as_str() {
                 "--image" => options.image = true,
                 "--lintian" => options.lintian = true,
+                "--newer-glibc" => options.newer_glibc = true,
                 "--binary" => {
                     let file = args.next().filter(|file| !file.starts_with("--"));
                     let file = file.ok_or_else(|| format!("--binary requires a file; {USAGE}"))?;
@@ -65,7 +71,25 @@ impl Options {
 
 /// Builds the packages in `target/package`.
 pub(crate) fn package(args: &[String]) -> Result {
-    let options = Options::parse(args)?;
+    build(Options::parse(args)?)
+}
+
+/// `cargo xtask test-packages`.
+pub(crate) fn test_packages(args: &[&str]) -> Result {
+    if args.len() > 1 {
+        return Err("test-packages takes one binary".into());
+    }
+    build(Options {
+        binary: args.first().map(PathBuf::from),
+        ..Options::default()
+    })?;
+    trial::serve_from_each(&target("package"))
+}
+
+fn build(options: Options) -> Result {
+    if cfg!(target_os = "macos") && (options.image || options.lintian) {
+        return Err("--image and --lintian need Linux: on macOS, only a tarball is built".into());
+    }
     let binary = match options.binary {
         Some(binary) => binary,
         None => {
@@ -74,20 +98,25 @@ pub(crate) fn package(args: &[String]) -> Result {
             target("dist/firn")
         }
     };
-    let requirements = Requirements::of(&binary)?;
     let docs = Docs::collect(&root())?;
 
     let out = target("package");
-    if out.exists() {
-        fs::remove_dir_all(&out).map_err(|error| format!("{}: {error}", out.display()))?;
+    if cfg!(target_os = "macos") {
+        macos::check_libraries(&binary)?;
+        return tarball(&out, &binary, &macos::readme_preface(), &docs).map(drop);
     }
-    let contents = tarball(&out, &binary, &requirements, &docs)?;
+    let requirements = Requirements::of(&binary)?;
+    if !options.newer_glibc {
+        requirements.check_glibc()?;
+    }
+    let contents = tarball(&out, &binary, &readme_preface(&requirements), &docs)?;
     let deb = deb::build(&out, &contents, &requirements, &docs)?;
     if options.lintian {
         deb::lintian(&deb.ok_or("--lintian needs the Debian package: install dpkg-deb")?)?;
     }
+    let context = image_context(&out, &contents)?;
     if options.image {
-        image(&out, &contents)?;
+        image(&context)?;
     }
     Ok(())
 }
@@ -98,9 +127,9 @@ pub(crate) fn print_licences() -> Result {
     Ok(())
 }
 
-/// The name of the tarball for `arch` without `.tar.gz`, which is also the name of the directory in it.
-pub(crate) fn tarball_stem(arch: &str) -> String {
-    format!("firn-{VERSION}-{arch}-linux")
+/// The name of the tarball without `.tar.gz`, which is also the name of the directory in it.
+pub(crate) fn tarball_stem(arch: &str, os: &str) -> String {
+    format!("firn-{VERSION}-{arch}-{os}")
 }
 
 /// The name under which `--image` stores the image.
@@ -108,9 +137,12 @@ pub(crate) fn image_tag() -> String {
     format!("firn:{VERSION}")
 }
 
-/// Builds the tarball and returns the directory with its contents.
-fn tarball(out: &Path, binary: &Path, requirements: &Requirements, docs: &Docs) -> Fallible<Stage> {
-    let name = tarball_stem(ARCH);
+/// Empties `out`, builds the tarball there, and returns the directory with its contents.
+fn tarball(out: &Path, binary: &Path, preface: &str, docs: &Docs) -> Fallible<Stage> {
+    if out.exists() {
+        fs::remove_dir_all(out).map_err(crate::file_error(out))?;
+    }
+    let name = tarball_stem(ARCH, OS);
     let stage = Stage::new(out.join(&name));
     stage.copy(binary, "bin/firn", 0o755)?;
     let firn = stage.path("bin/firn");
@@ -133,21 +165,27 @@ fn tarball(out: &Path, binary: &Path, requirements: &Requirements, docs: &Docs) 
         let script = stdout_of(Command::new(&firn).args(["completions", shell]))?;
         stage.write(format!("completions/{file}"), script, 0o644)?;
     }
-    stage.copy(
-        &root().join("deploy/systemd/firn.service"),
-        "firn.service",
-        0o644,
-    )?;
+    if cfg!(target_os = "linux") {
+        stage.copy(
+            &root().join("deploy/systemd/firn.service"),
+            "firn.service",
+            0o644,
+        )?;
+    }
     for (from, to) in MONITORING_FILES {
         stage.copy(&root().join(from), to, 0o644)?;
     }
-    docs.install(&stage, "", &readme_preface(requirements))?;
+    docs.install(&stage, "", preface)?;
     stage.write(licences::FILE, licences::collect()?, 0o644)?;
 
     let tarball = out.join(format!("{name}.tar.gz"));
     let mut tar = Command::new("tar");
-    tar.args(["--owner=0", "--group=0", "--sort=name", "-czf"])
-        .arg(&tarball);
+    if cfg!(target_os = "macos") {
+        tar.args(macos::TAR_FLAGS);
+    } else {
+        tar.args(["--owner=0", "--group=0", "--sort=name"]);
+    }
+    tar.arg("-czf").arg(&tarball);
     run("tarball", tar.arg("-C").arg(out).arg(&name))?;
     println!("{}", tarball.display());
     Ok(stage)
@@ -188,8 +226,8 @@ its build steps.
     )
 }
 
-/// Builds the image `firn:VERSION` with the local Docker daemon.
-fn image(out: &Path, contents: &Stage) -> Result {
+/// Collects the files from which Docker or buildah builds the image.
+fn image_context(out: &Path, contents: &Stage) -> Fallible<Stage> {
     let context = Stage::new(out.join("image"));
     context.copy(&contents.path("bin/firn"), "firn", 0o755)?;
     context.copy(&contents.path(licences::FILE), licences::FILE, 0o644)?;
@@ -198,6 +236,11 @@ fn image(out: &Path, contents: &Stage) -> Result {
         "Dockerfile",
         0o644,
     )?;
+    Ok(context)
+}
+
+/// Builds the image `firn:VERSION` with the local Docker daemon.
+fn image(context: &Stage) -> Result {
     let tag = image_tag();
     let build = ["build", "--target", "local", "-t", &tag];
     run(
@@ -230,7 +273,7 @@ mod tests {
         let both = Options {
             binary: Some("firn".into()),
             image: true,
-            lintian: false,
+            ..Options::default()
         };
         assert_eq!(parse(&["--image", "--binary", "firn"]).unwrap(), both);
         assert_eq!(parse(&["--binary", "firn", "--image"]).unwrap(), both);
@@ -254,7 +297,7 @@ mod tests {
     fn the_shipped_manual_has_no_dead_links() {
         let docs = Docs::collect(&root()).unwrap();
         let stage = TempStage::new("manual");
-        let preface = readme_preface(&Requirements::default());
+        let preface = readme_preface(&Requirements::default()) + &macos::readme_preface();
         if let Err(error) = docs.install(&stage, "", &preface) {
             panic!("{error}");
         }

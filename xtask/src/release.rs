@@ -5,7 +5,7 @@
 
 mod publish;
 
-use std::env::consts::ARCH;
+use std::env::consts::{ARCH, OS};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -14,21 +14,25 @@ use crate::package::{self, deb_name, image_tag, tarball_stem};
 use crate::{Result, VERSION, cargo_command, chart, file_error, root, run, stdout, target};
 use crate::{tools, variable};
 
-/// The architectures of a release, in Rust's spelling.
+/// The architectures of a release for Linux, in Rust's spelling.
 const ARCHITECTURES: [&str; 2] = ["x86_64", "aarch64"];
+const MACOS_ARCHITECTURE: &str = "aarch64";
 const CHECKSUMS: &str = "SHA256SUMS";
 
 pub(crate) fn release(args: &[&str]) -> Result {
     match *args {
         ["check", tag] => check(tag),
         ["crates"] => crates(),
-        ["packages"] => packages(),
+        ["packages"] => packages(&[]),
+        ["packages", binary] => packages(&["--binary", binary]),
         ["assemble"] => assemble(),
         ["publish", tag] => {
             check(tag)?;
             publish::publish(tag)
         }
-        _ => Err("release takes check TAG, crates, packages, assemble or publish TAG".into()),
+        _ => Err(
+            "release takes check TAG, crates, packages [BINARY], assemble or publish TAG".into(),
+        ),
     }
 }
 
@@ -73,21 +77,32 @@ fn crates() -> Result {
     run("crates", publish.arg(target("publish")))
 }
 
-/// Builds the files for the architecture of this machine.
-fn packages() -> Result {
-    tools::install_from_debian("lintian", "lintian")?;
-    package::package(&["--image", "--lintian"].map(str::to_owned))?;
-
-    let dir = files_dir();
-    fs::create_dir_all(&dir).map_err(file_error(&dir))?;
-    for name in [tarball_name(ARCH), deb_name(ARCH)] {
-        let from = target("package").join(&name);
-        fs::copy(&from, dir.join(name)).map_err(file_error(&from))?;
+/// Builds the files for the system and the architecture of this machine. `flags` go to `cargo xtask package`.
+fn packages(flags: &[&str]) -> Result {
+    let mut flags = Vec::from_iter(flags.iter().map(|&flag| flag.to_owned()));
+    if cfg!(target_os = "macos") {
+        package::package(&flags)?;
+        return collect(&tarball_name(ARCH, OS));
     }
+    tools::install_from_debian("lintian", "lintian")?;
+    flags.extend(["--image", "--lintian"].map(str::to_owned));
+    package::package(&flags)?;
+    collect(&tarball_name(ARCH, OS))?;
+    collect(&deb_name(ARCH))?;
     let mut save = Command::new("docker");
     save.args(["save", "--output"]);
-    save.arg(dir.join(image_name(ARCH))).arg(image_tag());
+    save.arg(files_dir().join(image_name(ARCH)))
+        .arg(image_tag());
     run("docker save", &mut save)
+}
+
+/// Copies a package to the files of the release.
+fn collect(name: &str) -> Result {
+    let dir = files_dir();
+    fs::create_dir_all(&dir).map_err(file_error(&dir))?;
+    let from = target("package").join(name);
+    fs::copy(&from, dir.join(name)).map_err(file_error(&from))?;
+    Ok(())
 }
 
 /// Adds the chart and the checksums to the files of all architectures.
@@ -99,7 +114,7 @@ fn assemble() -> Result {
         .collect();
     if !missing.is_empty() {
         return Err(format!(
-            "{} lacks {}: run `cargo xtask release packages` on each architecture, and copy its files there",
+            "{} lacks {}: run `cargo xtask release packages` on each platform, and copy its files there",
             dir.display(),
             missing.join(", ")
         ));
@@ -118,8 +133,8 @@ fn files_dir() -> PathBuf {
     target("release-files")
 }
 
-fn tarball_name(arch: &str) -> String {
-    format!("{}.tar.gz", tarball_stem(arch))
+fn tarball_name(arch: &str, os: &str) -> String {
+    format!("{}.tar.gz", tarball_stem(arch, os))
 }
 
 /// The file name of the image, as `docker save` writes it.
@@ -128,8 +143,16 @@ fn image_name(arch: &str) -> String {
 }
 
 fn architecture_files() -> Vec<String> {
-    let names = |arch| [tarball_name(arch), deb_name(arch), image_name(arch)];
-    ARCHITECTURES.into_iter().flat_map(names).collect()
+    let names = |arch| {
+        [
+            tarball_name(arch, "linux"),
+            deb_name(arch),
+            image_name(arch),
+        ]
+    };
+    let mut files = Vec::from_iter(ARCHITECTURES.into_iter().flat_map(names));
+    files.push(tarball_name(MACOS_ARCHITECTURE, "macos"));
+    files
 }
 
 /// Every file of a release but the checksums.

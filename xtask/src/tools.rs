@@ -118,13 +118,15 @@ impl Toolset {
     }
 }
 
-/// Installs the Debian `package`, unless its `program` is on the `PATH`.
-pub(crate) fn install_from_debian(program: &str, package: &str) -> Result {
+/// Installs the space-separated Debian `packages`, unless their `program` is on the `PATH`.
+pub(crate) fn install_from_debian(program: &str, packages: &str) -> Result {
     if is_in(&path_dirs(), program) {
         return Ok(());
     }
     apt_get_as_root(&["update"])?;
-    apt_get_as_root(&["install", "--yes", "--no-install-recommends", package])
+    let mut args = vec!["install", "--yes", "--no-install-recommends"];
+    args.extend(packages.split(' '));
+    apt_get_as_root(&args)
 }
 
 /// For each program that is missing, unpacks the Debian package of that name below `target/tools/name`. Installing the
@@ -147,14 +149,19 @@ pub(crate) fn unpack_from_debian(name: &str, programs: &[&str]) -> Result<Search
     SearchPath::with(bin)
 }
 
-fn apt_get_as_root(args: &[&str]) -> Result {
+/// A command that runs its arguments as root.
+pub(crate) fn as_root() -> Result<Command> {
     let is_root = stdout(Command::new("id").arg("-u"))?.trim() == "0";
-    let mut apt = Command::new(if is_root { "env" } else { "sudo" });
+    Ok(Command::new(if is_root { "env" } else { "sudo" }))
+}
+
+fn apt_get_as_root(args: &[&str]) -> Result {
+    let mut apt = as_root()?;
     apt.args(["DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq"]);
     run(&format!("apt-get {}", args.join(" ")), apt.args(args))
 }
 
-fn install_from_conda_forge(prefix: &Path, packages: &[&str]) -> Result {
+pub(crate) fn install_from_conda_forge(prefix: &Path, packages: &[&str]) -> Result {
     let mut create = Command::new("micromamba");
     create.args(["create", "--yes", "--quiet", "--channel", "conda-forge"]);
     create.arg("--prefix").arg(prefix).args(packages);

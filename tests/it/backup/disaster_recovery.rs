@@ -65,7 +65,7 @@ fn the_recovery_steps_undo_a_mistake() {
             .replace("127.0.0.1:8099", address);
         let mut shell = Command::new("sh");
         remove_settings(&mut shell);
-        let program = format!("exec {} ", env!("CARGO_BIN_EXE_firn"));
+        let program = format!("exec {} ", firn_testkit::process::this_build().display());
         shell.arg("-c").arg(
             step.strip_prefix("firn ")
                 .map_or(step.clone(), |rest| program + rest),

@@ -2,8 +2,11 @@
 
 mod address_changes;
 mod bootstrap;
+mod emulated;
 pub(crate) mod failover;
 mod identity;
 mod member_health;
 mod rejoin;
+// Only Linux has all of 127.0.0.0/8 on its loopback interface.
+#[cfg(target_os = "linux")]
 mod resize;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use firn_testkit::address::free_address;
 use firn_testkit::process::child::ChildExt;
-use firn_testkit::process::{TestDir, child};
+use firn_testkit::process::{TestDir, child, this_build};
 use firn_testkit::wait::{TIMEOUT, until};
 
 use super::page::{Block, Step, blocks, matches};
@@ -65,9 +65,10 @@ impl Shell {
         let test_dir = TestDir::new();
         let script = test_dir.path("firn.sh");
         fs::write(&script, FIRN_SCRIPT).unwrap();
+        fs::create_dir(test_dir.path("bin")).unwrap();
         // A file that this process wrote cannot run while the child of another test still has its descriptor.
         let mut install = Command::new("install");
-        child::succeed(install.arg("-D").arg(script).arg(test_dir.path("bin/firn")));
+        child::succeed(install.arg(script).arg(test_dir.path("bin/firn")));
         // curl shows a progress meter unless it prints to a terminal.
         fs::write(test_dir.path(".curlrc"), "silent\nshow-error\n").unwrap();
         Self {
@@ -243,7 +244,7 @@ impl Shell {
         let mut sh = Command::new("sh");
         sh.args(["-c", script]).current_dir(dir).env_clear();
         sh.env("PATH", path).env("HOME", dir).env("TMPDIR", dir);
-        sh.env("BINARY", env!("CARGO_BIN_EXE_firn"));
+        sh.env("BINARY", this_build());
         sh.env("FIRN_SERVER", &http)
             .env("FIRN_HTTP", &http)
             .env("FIRN_RESP", resp);

@@ -7,6 +7,9 @@ use std::process::Command;
 use super::Fallible;
 use super::stage::stdout_of;
 
+/// The oldest glibc with which a package must start: that of RHEL 9 and Amazon Linux 2023.
+pub(super) const OLDEST_GLIBC: &str = "2.34";
+
 /// A project that supplies shared libraries.
 struct Provider {
     name: &'static str,
@@ -17,28 +20,27 @@ struct Provider {
     version_prefix: &'static str,
 }
 
-const PROVIDERS: [Provider; 2] = [
-    Provider {
-        name: "glibc",
-        debian_package: "libc6",
-        libraries: &[
-            "libc.so.6",
-            "libm.so.6",
-            "libdl.so.2",
-            "libpthread.so.0",
-            "librt.so.1",
-            "libutil.so.1",
-            "ld-linux",
-        ],
-        version_prefix: "GLIBC_",
-    },
-    Provider {
-        name: "libgcc",
-        debian_package: "libgcc-s1",
-        libraries: &["libgcc_s.so.1"],
-        version_prefix: "GCC_",
-    },
-];
+const GLIBC: Provider = Provider {
+    name: "glibc",
+    debian_package: "libc6",
+    libraries: &[
+        "libc.so.6",
+        "libm.so.6",
+        "libdl.so.2",
+        "libpthread.so.0",
+        "librt.so.1",
+        "libutil.so.1",
+        "ld-linux",
+    ],
+    version_prefix: "GLIBC_",
+};
+const LIBGCC: Provider = Provider {
+    name: "libgcc",
+    debian_package: "libgcc-s1",
+    libraries: &["libgcc_s.so.1"],
+    version_prefix: "GCC_",
+};
+const PROVIDERS: [Provider; 2] = [GLIBC, LIBGCC];
 
 impl Provider {
     fn supplies(&self, library: &str) -> bool {
@@ -63,9 +65,14 @@ impl Provider {
     }
 }
 
-/// The shared libraries that a binary needs, each with the symbol versions that it must define.
+/// What a binary needs from shared libraries.
 #[derive(Debug, Default)]
-pub(super) struct Requirements(BTreeMap<String, BTreeSet<String>>);
+pub(super) struct Requirements {
+    /// Each library, with the symbol versions that it must define.
+    libraries: BTreeMap<String, BTreeSet<String>>,
+    /// The imported symbols of each version.
+    symbols: BTreeMap<String, Vec<String>>,
+}
 
 impl Requirements {
     /// Inspects `binary` with `readelf`, which comes with `strip` in binutils.
@@ -73,7 +80,7 @@ impl Requirements {
         let mut readelf = Command::new("readelf");
         readelf
             .env("LC_ALL", "C")
-            .args(["--wide", "--dynamic", "--version-info"]);
+            .args(["--wide", "--dynamic", "--dyn-syms", "--version-info"]);
         let output = stdout_of(readelf.arg(binary)).map_err(|error| {
             format!(
                 "cannot list the libraries that {} needs: {error}",
@@ -83,9 +90,10 @@ impl Requirements {
         Ok(Self::parse(&output))
     }
 
-    /// Parses the output of `readelf --dynamic --version-info`.
+    /// Parses the output of `readelf --dynamic --dyn-syms --version-info`.
     pub(super) fn parse(readelf: &str) -> Self {
         let mut libraries = BTreeMap::<String, BTreeSet<String>>::new();
+        let mut symbols = BTreeMap::<String, Vec<String>>::new();
         // The library whose required versions are being listed.
         let mut current = None;
         for line in readelf.lines() {
@@ -94,6 +102,8 @@ impl Requirements {
                 libraries
                     .entry(library.trim_matches(['[', ']']).to_owned())
                     .or_default();
+            } else if let Some((name, version)) = field(" UND ").and_then(|it| it.split_once('@')) {
+                symbols.entry(version.into()).or_default().push(name.into());
             } else if line.starts_with("Version ") {
                 // A new section. Versions that the binary itself defines also have a `Name:`.
                 current = None;
@@ -106,7 +116,30 @@ impl Requirements {
                     .insert(version.to_owned());
             }
         }
-        Self(libraries)
+        Self { libraries, symbols }
+    }
+
+    /// Fails unless the binary starts with [`OLDEST_GLIBC`]. Weak symbols count too: the loader requires their version.
+    pub(super) fn check_glibc(&self) -> Fallible<()> {
+        let oldest = GLIBC.release(&format!("GLIBC_{OLDEST_GLIBC}"));
+        let mut too_new = BTreeSet::new();
+        for version in self.libraries.values().flatten() {
+            let is_known_to_fit = GLIBC.release(version).is_some_and(|it| Some(it) <= oldest);
+            if version.starts_with(GLIBC.version_prefix) && !is_known_to_fit {
+                too_new.insert(match self.symbols.get(version) {
+                    Some(names) => format!("{version} for {}", names.join(", ")),
+                    None => version.clone(),
+                });
+            }
+        }
+        if too_new.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "packages must start with glibc {OLDEST_GLIBC}, but the binary needs {}. Build it on Debian 12, and avoid \
+             any symbol that remains. For machines like this one only, run `cargo xtask package --newer-glibc`",
+            Vec::from_iter(too_new).join("; ")
+        ))
     }
 
     /// The providers in use, each with the oldest release that suffices, if the binary uses symbol versions.
@@ -114,7 +147,7 @@ impl Requirements {
         let mut providers = Vec::new();
         for provider in &PROVIDERS {
             let mut libraries = self
-                .0
+                .libraries
                 .iter()
                 .filter(|(library, _)| provider.supplies(library))
                 .peekable();
@@ -139,7 +172,7 @@ impl Requirements {
     /// The libraries and symbol versions that `PROVIDERS` does not cover.
     fn unknown(&self) -> Vec<String> {
         let mut unknown = Vec::new();
-        for (library, versions) in &self.0 {
+        for (library, versions) in &self.libraries {
             let Some(provider) = PROVIDERS.iter().find(|provider| provider.supplies(library))
             else {
                 unknown.push(format!("`{library}`"));
@@ -174,14 +207,17 @@ impl Requirements {
 
     /// The requirements as text for the tarball's README.
     pub(super) fn markdown(&self) -> String {
-        if self.0.is_empty() {
+        if self.libraries.is_empty() {
             return "The binary is statically linked and needs no shared libraries.\n".to_owned();
         }
         let mut text = "The binary is dynamically linked and needs:\n\n".to_owned();
         for (provider, release) in self.providers() {
             let release =
                 release.map_or_else(String::new, |release| format!(" {release} or later"));
-            let libraries = self.0.keys().filter(|library| provider.supplies(library));
+            let libraries = self
+                .libraries
+                .keys()
+                .filter(|library| provider.supplies(library));
             let libraries: Vec<_> = libraries.map(|library| format!("`{library}`")).collect();
             text += &format!("* {}{release} ({})\n", provider.name, libraries.join(", "));
         }
@@ -238,6 +274,24 @@ Version needs section '.gnu.version_r' contains 3 entries:
     }
 
     #[test]
+    fn a_newer_glibc_is_refused_with_the_symbols_that_need_it() {
+        let symbols = "  7: 00 0 FUNC GLOBAL DEFAULT  UND hypot@GLIBC_2.35 (15)\n\
+                       8: 00 0 FUNC WEAK   DEFAULT  UND hypotf@GLIBC_2.35 (15)\n\
+                       9: 00 0 FUNC GLOBAL DEFAULT  UND dlsym@GLIBC_2.34 (2)";
+        let error = with(symbols).check_glibc().unwrap_err();
+        assert!(
+            error.contains("needs GLIBC_2.35 for hypot, hypotf. "),
+            "{error}"
+        );
+        let check =
+            |version| Requirements::parse(&READELF.replace("GLIBC_2.35", version)).check_glibc();
+        check("GLIBC_2.29").unwrap();
+        for version in ["GLIBC_ABI_DT_RELR", "GLIBC_PRIVATE"] {
+            assert!(check(version).unwrap_err().contains(version));
+        }
+    }
+
+    #[test]
     fn packed_relocations_need_glibc_2_36() {
         let packages = with("Name: GLIBC_ABI_DT_RELR").debian_packages().unwrap();
         assert_eq!(packages[0], "libc6 (>= 2.36)");
@@ -280,6 +334,13 @@ Version needs section '.gnu.version_r' contains 3 entries:
     ))]
     fn the_installed_readelf_is_understood() {
         let requirements = Requirements::of(&std::env::current_exe().unwrap()).unwrap();
+        assert!(
+            requirements
+                .symbols
+                .values()
+                .flatten()
+                .any(|name| name == "malloc")
+        );
         assert!(
             requirements.markdown().contains("* glibc 2."),
             "{requirements:?}"

@@ -1,7 +1,6 @@
 //! Collects the licences of everything that the binary is built from, as those licences require.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::env::consts::ARCH;
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::Command;
@@ -72,13 +71,13 @@ pub(super) fn collect() -> Fallible<String> {
         .lines()
         .map(|line| Vec::from_iter(line.split(' ').take(2)).join(" "))
         .collect();
-    let platform = format!("{ARCH}-unknown-linux-gnu");
+    let platform = crate::stdout(Command::new("rustc").args(["--print", "host-tuple"]))?;
     let metadata = cargo(&[
         "metadata",
         "--format-version",
         "1",
         "--filter-platform",
-        &platform,
+        platform.trim(),
     ])?;
     let metadata: Value =
         serde_json::from_str(&metadata).map_err(|error| format!("cargo metadata: {error}"))?;

@@ -42,9 +42,9 @@ impl ProcessOutput {
     }
 }
 
-/// The `firn` that was built for this test.
+/// The `firn` that was built for this test, unless `TESTED_BINARY` names another, as `cargo xtask arm` does.
 pub fn this_build() -> PathBuf {
-    let path = std::env::var_os("CARGO_BIN_EXE_firn");
+    let path = std::env::var_os("TESTED_BINARY").or_else(|| std::env::var_os("CARGO_BIN_EXE_firn"));
     path.expect("CARGO_BIN_EXE_firn is not set: run this test with cargo")
         .into()
 }
