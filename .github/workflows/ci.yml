@@ -5,29 +5,57 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
-    inputs:
-      runner:
-        type: string
-        required: true
 
 permissions:
   contents: read
 
 # A new push to a pull request ends the run of the previous one.
 concurrency:
-  group: ci-${{ github.ref }}-${{ inputs.runner }}
+  group: ci-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  ci:
-    runs-on: ${{ inputs.runner || 'ubuntu-24.04' }}
+  # The parts of `.ci/run` share no build, so each has a machine and a cache of its own.
+  linux:
+    name: ${{ matrix.part }} on ${{ matrix.runner }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { part: checks, runner: ubuntu-24.04, target: target }
+          - { part: loom, runner: ubuntu-24.04, target: target/loom }
+          - { part: tests, runner: ubuntu-24.04, target: target }
+          - { part: tests, runner: ubuntu-24.04-arm, target: target }
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.part }}
+          workspaces: . -> ${{ matrix.target }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       # xtask installs its linters and nextest with micromamba.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.part }}
+      # The cache would keep the directories of these tools without their files.
+      - run: rm -rf target/tools
+
+  macos:
+    name: tests on macos-15
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      # The manual's commands need OpenSSL 3, and the system has LibreSSL.
+      - run: brew install openssl@3 && echo "$(brew --prefix openssl@3)/bin" >> "$GITHUB_PATH"
+      - run: cargo test --locked --no-fail-fast

@@ -14,12 +14,11 @@ env:
 
 jobs:
   cargo:
-    name: cargo ${{ matrix.task }}
+    name: ${{ matrix.task }}
     strategy:
       fail-fast: false
       matrix:
-        # CI runs the tests of `cargo test` too, but in a build with more features.
-        task: [test, xtask long, xtask compat, xtask advisories]
+        task: [long, compat, advisories, arm]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
@@ -28,11 +27,19 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.task }}
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
       - run: sudo apt-get -qq update && sudo apt-get -qq install --yes --no-install-recommends redis-server
-      - run: cargo ${{ matrix.task }}
+      - run: cargo xtask ${{ matrix.task }}
+      # The cache would keep the directories of these tools without their files.
+      - run: rm -rf target/tools
+
+  packages:
+    uses: ./.github/workflows/packages.yml
 
   deployment:
     name: ${{ matrix.task }}

@@ -26,13 +26,7 @@ jobs:
 
   ci:
     needs: version
-    # Each architecture that is published runs all tests.
-    strategy:
-      matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     uses: ./.github/workflows/ci.yml
-    with:
-      runner: ${{ matrix.runner }}
 
   crates:
     needs: version
@@ -46,24 +40,7 @@ jobs:
 
   packages:
     needs: version
-    strategy:
-      matrix:
-        # The binary needs the glibc of the machine that builds it, so these are the oldest runners that have no end date.
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: cargo xtask release packages
-        env:
-          DEB_MAINTAINER: ${{ vars.DEB_MAINTAINER }}
-      - uses: actions/upload-artifact@v4
-        with:
-          name: packages-${{ matrix.runner }}
-          path: target/release-files
-          if-no-files-found: error
+    uses: ./.github/workflows/packages.yml
 
   release:
     needs: [ci, crates, packages]
