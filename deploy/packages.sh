@@ -3,7 +3,7 @@
 #
 #   deploy/packages.sh DIRECTORY GLIBC DEBIAN
 #
-# `cargo xtask test-packages` runs this. GLIBC is a directory with the oldest supported C library, and DEBIAN an archive
+# `cargo xtask test-packages` runs this. GLIBC is a conda environment with the oldest C library, and DEBIAN an archive
 # of a minimal Debian. Needs root and buildah. On macOS, only the tarball in DIRECTORY is tested.
 set -eu
 
@@ -46,10 +46,10 @@ firn=$(echo "$scratch"/tar/*/bin/firn)
 
 glibc=${2:?run cargo xtask test-packages}
 debian=${3:?run cargo xtask test-packages}
-loader=$(echo "$glibc"/ld-linux-*.so.?)
+loader=$(echo "$glibc"/*-conda-linux-gnu/sysroot/lib64/ld-linux-*.so.?)
 echo "tarball, with $("$loader" --version | head -n 1)"
 mkdir "$scratch/oldest"
-(cd "$scratch/oldest" && sh ../main_job "$firn" "$loader" --library-path "$glibc" "$firn" serve)
+(cd "$scratch/oldest" && sh ../main_job "$firn" "$loader" --library-path "${loader%/*}:$glibc/lib" "$firn" serve)
 
 # Needs no daemon, no registry and no container runtime, and stores nothing outside the scratch directory.
 buildah() {

@@ -10,6 +10,8 @@ use crate::{Result, file_error, root, run, target, tools};
 
 /// The Debian release of the Dockerfile's base image.
 const DEBIAN_RELEASE: &str = "trixie";
+/// The GCC release of RHEL 9 and Amazon Linux 2023. The libgcc of a newer system needs a newer glibc.
+const OLDEST_LIBGCC: &str = "libgcc-ng=11";
 
 /// Makes the archive `$2` of the Debian release `$1`. It gets its name only when it is complete.
 const BOOTSTRAP: &str = r#"
@@ -41,16 +43,15 @@ pub(super) fn serve_from_each(packages: &Path) -> Result {
     run("serve", serve.arg(oldest_glibc()?).arg(minimal_debian()?))
 }
 
-/// The directory with the loader and the libraries of [`OLDEST_GLIBC`].
+/// A conda environment with [`OLDEST_GLIBC`] and [`OLDEST_LIBGCC`].
 fn oldest_glibc() -> Result<PathBuf> {
     let prefix = target("tools").join(format!("glibc-{OLDEST_GLIBC}"));
-    let dir = prefix.join(format!("{ARCH}-conda-linux-gnu/sysroot/lib64"));
-    if !dir.is_dir() {
+    if !prefix.join("lib/libgcc_s.so.1").is_file() {
         let platform = if ARCH == "x86_64" { "64" } else { ARCH };
         let package = format!("sysroot_linux-{platform}={OLDEST_GLIBC}");
-        tools::install_from_conda_forge(&prefix, &[&package])?;
+        tools::install_from_conda_forge(&prefix, &[&package, OLDEST_LIBGCC])?;
     }
-    Ok(dir)
+    Ok(prefix)
 }
 
 /// An archive of a root file system.
