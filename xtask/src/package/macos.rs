@@ -40,11 +40,11 @@ pub(super) fn readme_preface() -> String {
     format!(
         "# FirnDB {VERSION} for macOS on {ARCH}
 
-This archive contains a prebuilt server. Start it with `bin/firn serve`, or copy that file to a directory on your `PATH`.
+This archive contains a prebuilt server. Start it with `bin/firn serve`, or copy that file to a folder on your `PATH`.
 It is not notarized: if a browser downloaded it, first run `xattr -d com.apple.quarantine bin/firn`.
 
-`man/` has the man pages, and `completions/` the completions for bash, zsh and fish. The manual is in `docs/`; start with
-[index.md](docs/index.md). The project's README follows; you can skip its build steps.
+`man/` has the man pages, and `completions/` the completions for bash, zsh and fish. The manual is in `docs/`; start
+with [index.md](docs/index.md). The project's README follows; you can skip its build steps.
 
 "
     )
