@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::exec::{Job, Priority};
+#[cfg(all(target_os = "linux", not(miri)))]
 use crate::wal::reader::Record;
 
 /// Runs jobs only when the test asks, but does not call itself stepped, so it gets every job of a thread pool.
