@@ -68,12 +68,14 @@ fn a_response_keeps_its_error_and_is_refused_if_truncated() {
 #[tokio::test]
 async fn a_call_reaches_its_component_while_that_exists() {
     let rpc = rpc();
-    assert!(rpc.handlers.serve(add(1)).is_none());
+    assert!(rpc.handlers.get(AddCall::KIND).is_none());
     let base = Arc::new(40);
     rpc.register::<AddCall>(&base);
-    assert_eq!(rpc.handlers.serve(add(2)).unwrap().await, Ok(42));
+    let serve = &rpc.handlers.get(AddCall::KIND).unwrap().serve;
+    let reply = serve(Box::new(add(2))).await.unwrap();
+    assert_eq!(erased::downcast::<u64>(reply), Ok(42));
     drop(base);
-    let gone = rpc.handlers.serve(add(2)).unwrap().await;
+    let gone = serve(Box::new(add(2))).await;
     assert_eq!(gone.unwrap_err().code, Code::ShuttingDown);
 }
 
