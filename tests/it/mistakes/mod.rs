@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use firn_io::rng::Rng;
 use firn_testkit::address::free_address;
 use firn_testkit::process::Node;
+use firn_testkit::size::sized;
 use firn_testkit::wait::until;
 
 use self::store::{Form, LONE, Store, VOTERS};
@@ -22,7 +23,7 @@ const PATIENT: &str = "--cluster-election-timeout=2s";
 const ELECTION_TIME: Duration = Duration::from_millis(1_500);
 /// How many mistakes a sharded store gets within its larger shard, unless seeds are selected.
 const DEFAULT_WITHIN_SHARD: usize = 2;
-/// After how many mistakes a run ends, unless seeds are selected.
+/// After how many mistakes the short form ends, unless seeds are selected.
 const DEFAULT_MISTAKES: usize = 5;
 
 /// A name, and a function that makes the mistake on a node and then does what the refusal advises.
@@ -422,7 +423,7 @@ fn run(seed: u64, is_sharded: bool, within: usize) {
     }
     rng.shuffle(&mut mistakes);
     if selected_seeds().is_none() {
-        mistakes.truncate(DEFAULT_MISTAKES);
+        mistakes.truncate(sized(DEFAULT_MISTAKES, usize::MAX));
     }
     println!("MISTAKE_SEEDS={seed}..{}: {form:?}", seed + 1);
     let started_at = Instant::now();
