@@ -147,13 +147,24 @@ impl<R: Read> Read for Decompressor<R> {
         self.from.read(buffer).map_err(|error| {
             let detail = match error.kind() {
                 io::ErrorKind::UnexpectedEof => "the file is cut short".into(),
-                _ => error.to_string(),
+                _ => explain(error.to_string()),
             };
             io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("{}: {detail}", self.name),
             )
         })
+    }
+}
+
+/// Rewords the messages of the Zstandard library that name no next step. Its errors have no other identity.
+fn explain(message: String) -> String {
+    match message.as_str() {
+        "Frame requires too much memory for decoding" => {
+            "the window exceeds the limit of 128 MiB: decompress with `zstd -d --long=31`".into()
+        }
+        "Restored data doesn't match checksum" => "wrong checksum: copy the file again".into(),
+        _ => message,
     }
 }
 

@@ -93,6 +93,10 @@ fn compressed_files_are_decompressed() {
     for len in [zstd.len() - 2, 15] {
         refuses("lines", &[], &zstd[..len], "zstd: the file is cut short");
     }
+    let window_of_256_mib = b"\x28\xb5\x2f\xfd\x00\x90\x21\0\0a\t1\n";
+    refuses("lines", &[], window_of_256_mib, "the limit of 128 MiB");
+    let zero_checksum = b"\x28\xb5\x2f\xfd\x24\x04\x21\0\0a\t1\n\0\0\0\0";
+    refuses("lines", &[], zero_checksum, "zstd: wrong checksum");
 }
 
 #[test]
