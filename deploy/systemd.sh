@@ -29,10 +29,10 @@ block() {
         END { exit !shown }' "$here/../docs/$1.md" || { echo "docs/$1.md has no example with: $2" >&2; exit 1; }
 }
 
-mkdir -p "$root/clone/target/release" "$root/clone/deploy" "$root/test"
+mkdir -p "$root/clone/target/dist" "$root/clone/deploy" "$root/test"
 cp -r "$here/systemd" "$root/clone/deploy/"
 tar -xzf "$packages"/firn-*.tar.gz -C "$scratch"
-cp "$scratch"/firn-*/bin/firn "$root/clone/target/release/"
+cp "$scratch"/firn-*/bin/firn "$root/clone/target/dist/"
 cp "$packages"/firn_*.deb "$root/test/firn.deb"
 block guides/systemd 'useradd --system' > "$root/test/install"
 block guides/deploy-cluster 'peer_addr = ' > "$root/test/node.toml"

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What access control costs: instructions and processor time of the server for each request, without users and with one.
 
-    run.py --firn target/release/firn --dir SCRATCH [--cells get1,set16,http-get,...] [--requests 8000]
+    run.py --firn target/dist/firn --dir SCRATCH [--cells get1,set16,http-get,...] [--requests 8000]
 
 Each cell starts the server under callgrind twice, sends it so many requests by one connection (eight times as many in a
 pipeline) and three times as many,
@@ -160,7 +160,7 @@ def microseconds(args, cell, user):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--firn", default="target/release/firn")
+    parser.add_argument("--firn", default="target/dist/firn")
     parser.add_argument("--dir", required=True, help="is emptied")
     parser.add_argument("--cells", default=CELLS)
     parser.add_argument("--requests", type=int, default=8000)

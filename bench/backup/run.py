@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What backups cost: times, bytes and memory, beside etcd and Redis, and what clients notice.
 
-    run.py --firn target/release/firn --dir SCRATCH [--part size,rivals,latency] [--gib 10]
+    run.py --firn target/dist/firn --dir SCRATCH [--part size,rivals,latency] [--gib 10]
 
 size     fills a server with --gib of values that do not compress, backs it up to a directory, writes a tenth as much
          again, backs it up once more, and restores it.

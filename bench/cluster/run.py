@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """A cluster of three firn servers beside three etcd members, on this machine, in one run.
 
-    run.py rates    --firn target/release/firn [--etcd etcd] [--etcd-reads etcd] --dir SCRATCH [--seconds 4]
+    run.py rates    --firn target/dist/firn [--etcd etcd] [--etcd-reads etcd] --dir SCRATCH [--seconds 4]
                     [--reps 2] [--clients 1,16,64,256] [--streams 1] [--out FILE]
     run.py failover --firn ... [--etcd ...] --dir SCRATCH [--trials 10] [--timers default|short]
     run.py transfer --firn ... --dir SCRATCH [--trials 10]

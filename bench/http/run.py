@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What HTTP costs the server: CPU time per request of FirnDB beside axum over a hash map.
 
-    bench/http/run.py --firn target/release/firn --reference .../release/http-reference --dir SCRATCH
+    bench/http/run.py --firn target/dist/firn --reference .../release/http-reference --dir SCRATCH
 
 Both servers run at once; one of them is asked at a time, in turn (A B A B ...), by h2load (Debian:
 nghttp2-client) over HTTP/1.1, HTTP/2 and, FirnDB only, gRPC. CPU time is user and system time of the

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What watches of another prefix cost those who write.
 
-    bench/http/watchers.py --firn target/release/firn --dir SCRATCH
+    bench/http/watchers.py --firn target/dist/firn --dir SCRATCH
 
 Opens so many watches, none of which is told anything, then lets h2load put, buffered and synced, on
 50 connections. Shown is the median of the rounds: puts a second, and CPU time of the server for each.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """The RESP port beside Redis and Valkey: rate, latency and processor time of the server per operation.
 
-    run.py --firn target/release/firn [--redis redis-server] [--valkey valkey-server]
+    run.py --firn target/dist/firn [--redis redis-server] [--valkey valkey-server]
            --dir SCRATCH --out FILE [--cells set1,get1,set16,get16] [--servers a,b] [--reps 3]
     run.py --report FILE...
 
@@ -183,7 +183,7 @@ def report(files):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--firn", default="target/release/firn")
+    parser.add_argument("--firn", default="target/dist/firn")
     parser.add_argument("--base", default="", help="another firn, to compare with: servers base-sync, base-buffered")
     parser.add_argument("--redis", default="redis-server")
     parser.add_argument("--valkey", default="valkey-server")

@@ -2,7 +2,7 @@
 #
 # From a prebuilt binary, copied next to this file as `firn`:
 #
-#   cargo build --release && cp target/release/firn deploy/docker/
+#   cargo build --profile dist && cp target/dist/firn deploy/docker/
 #   docker build --target local -t firn deploy/docker
 #
 # From source, at the root of the repository. This needs only Docker with BuildKit, the default builder:

@@ -290,3 +290,27 @@ fn a_section_ends_at_the_next() {
     let used: Vec<String> = section(manifest, "dependencies").into_iter().collect();
     assert_eq!(used, ["firn-io", "tokio"]);
 }
+
+#[test]
+fn dist_fully_optimizes_what_release_does_not() {
+    let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let levels_of = |profile: &str| {
+        let heading = format!("[profile.{profile}.package]");
+        let (_, rest) = manifest.split_once(&heading).unwrap();
+        let mut levels = BTreeMap::new();
+        for line in rest.lines().take_while(|line| !line.starts_with('[')) {
+            if !line.is_empty() && !line.starts_with('#') {
+                let (package, level) = line.split_once(".opt-level = ").expect(line);
+                levels.insert(package, level);
+            }
+        }
+        levels
+    };
+    let mut levels = levels_of("release");
+    levels.extend(levels_of("dist"));
+    levels.retain(|_, level| *level != "3");
+    assert!(
+        levels.is_empty(),
+        "set these to 3 in [profile.dist.package]: {levels:?}"
+    );
+}

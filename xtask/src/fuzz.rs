@@ -3,7 +3,10 @@
 use std::process::Command;
 use std::{env, fs};
 
-use crate::{Result, cargo_command, file_error, root, run, take_flag, target, workspace_command};
+use crate::{
+    RELEASE_STRIP, Result, cargo_command, file_error, root, run, take_flag, target,
+    workspace_command,
+};
 
 /// The compiler flags that cargo-fuzz uses.
 const LIBFUZZER_FLAGS: &str = "--cfg fuzzing -Ccodegen-units=1 -Zsanitizer=address -Cpasses=sancov-module \
@@ -26,6 +29,7 @@ pub(crate) fn fuzz(args: &[&str]) -> Result {
         run("build", &mut build)?;
         Command::new(target("debug").join("firn-fuzz"))
     };
+    fuzzer.env(RELEASE_STRIP, "false");
     run("fuzz", fuzzer.args(args))
 }
 
@@ -48,6 +52,7 @@ fn libfuzzer(args: &[&str]) -> Result {
         cargo_command("+nightly build --release --locked --package firn-fuzz --features libfuzzer")
             .args(["--bin", name, "--target", &host])
             .env("CARGO_TARGET_DIR", &dir)
+            .env(RELEASE_STRIP, "false")
             .env("RUSTFLAGS", LIBFUZZER_FLAGS),
     )?;
     let corpus = dir.join("corpus").join(name);

@@ -5,7 +5,9 @@ use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
 use crate::steps::Steps;
-use crate::{Result, cargo_command, ci, fuzz, redis, run, stdout, take_flag, target};
+use crate::{
+    RELEASE_STRIP, Result, cargo_command, ci, fuzz, redis, run, stdout, take_flag, target,
+};
 
 /// Time limit of a long run in seconds, unless `TEST_TIMEOUT_SECS` sets another. See `.cargo/config.toml`.
 const TIMEOUT_SECS: &str = "86400";
@@ -173,6 +175,7 @@ fn long_command(args: &str) -> Command {
 /// Gives tests their full size, proptest's better generator, and time.
 pub(crate) fn set_variables(command: &mut Command) {
     command.env("FULL_SIZE_TESTS", "1");
+    command.env(RELEASE_STRIP, "false");
     command.env("PROPTEST_RNG_ALGORITHM", "cc");
     if env::var_os("TEST_TIMEOUT_SECS").is_none() {
         command.env("TEST_TIMEOUT_SECS", TIMEOUT_SECS);

@@ -163,6 +163,9 @@ Packages and releases:
 
 type Result<T = ()> = std::result::Result<T, String>;
 
+/// The backtrace of a failed test needs the symbols that `--release` strips.
+const RELEASE_STRIP: &str = "CARGO_PROFILE_RELEASE_STRIP";
+
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
     let rest = args.get(1..).unwrap_or_default();
@@ -201,7 +204,7 @@ fn main() -> ExitCode {
         Some("alerts") => deployment::alerts(&words),
         Some("full-size") => ci::full_size_pool(&words),
         Some("test") => ci::pool(&words),
-        Some("bench") => cargo("bench", &["run", "--release", "--", "bench"], rest),
+        Some("bench") => cargo("bench", &["run", "--profile", "dist", "--", "bench"], rest),
         Some("workloads") => cargo(
             "workloads",
             &["run", "--package", "firn-workloads", "--"],

@@ -36,7 +36,7 @@ Usage: cargo xtask workloads growth FIRN [NAME...]
        cargo xtask workloads balance FIRN [MIB [SECONDS]]
        cargo xtask workloads outgrow FIRN [ROW...] [FLAG...]
 
-FIRN is the binary to measure, usually target/release/firn.
+FIRN is the binary to measure, usually target/dist/firn.
 
   growth  Measure the server's CPU time per operation at size N and 10 N. Fails if it grows more
           than 2.5 times. NAME selects scenarios

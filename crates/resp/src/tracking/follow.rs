@@ -208,7 +208,6 @@ pub(crate) async fn run(shared: Arc<Shared>, stop: impl Future<Output = ()>, tas
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let newest = shared.core.store().engine().last_seqno().0;
-            // A client that caches sends no request before it uses its cache. It only looks for an invalidation.
             wait_for_mailboxes(
                 shared.trackers.invalidate_all(Some(newest + 1)),
                 SEND_TIMEOUT,
