@@ -16,7 +16,8 @@ pub(crate) fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     };
     for entry in entries {
         let entry = entry.unwrap();
-        let (path, name) = (entry.path(), entry.file_name());
+        let path = entry.path();
+        let name = entry.file_name();
         let name = name.to_string_lossy();
         if entry.file_type().unwrap().is_dir() {
             if name != "target" && name != ".git" && name != "corpus" && name != "node_modules" {

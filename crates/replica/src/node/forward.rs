@@ -124,7 +124,8 @@ impl Node {
                 return Ok(None);
             };
             let request = Request::Forward(call).encode().into();
-            let (transport, limit) = (&self.inner.node_env.transport, self.request_timeout());
+            let transport = &self.inner.node_env.transport;
+            let limit = self.request_timeout();
             let answer = if may_be_slow {
                 tokio::select! {
                     biased;

@@ -126,7 +126,8 @@ impl Node {
     /// so pass it first.
     pub fn hold_writes(&self) -> BoxFuture<'_, Result<WriteHold>> {
         Box::pin(async move {
-            let (inner, holds) = (Arc::clone(&self.inner), &self.inner.writes.holds);
+            let inner = Arc::clone(&self.inner);
+            let holds = &self.inner.writes.holds;
             let id = {
                 let mut state = holds.state.lock();
                 let id = state.next_id;
