@@ -161,7 +161,7 @@ codes! {
     OutcomeUnknown "outcome_unknown" 500 "ERR" Unavailable 3
         "The server, its leader or its disk failed before the write was acknowledged",
         "The write may have been applied, or may still be: a read that does not show it proves nothing. Send it again \
-         with a condition on the version that it was based on.";
+         with the same idempotency key, or if it had none, with a condition on the version that it was based on.";
     IoError "io_error" 500 "ERR" Internal 4
         "Disk I/O error",
         "Check the server log and the disk.";
@@ -197,13 +197,20 @@ codes! {
     DeadlineExceeded "deadline_exceeded" 504 "ERR" DeadlineExceeded 3
         "The request deadline was exceeded",
         "Increase the timeout. A write may have been applied, or may still be: a read that does not show it proves \
-         nothing. Send it again with a condition on the version that it was based on.";
+         nothing. Send it again with the same idempotency key, or if it had none, with a condition on the version \
+         that it was based on.";
     DiskFull "disk_full" 507 "OOM" ResourceExhausted 4
         "The disk is full",
         "Delete data or add disk space. Deletes are still accepted, and writes resume automatically.";
     Cancelled "cancelled" 409 "ERR" FailedPrecondition 1
         "The request was cancelled",
         "An administrator has stopped it, and nothing is lost. Send it again to do the rest.";
+    SnapshotExpired "snapshot_expired" 410 "ERR" OutOfRange 1
+        "The snapshot of this cursor is gone",
+        "Discard the earlier pages, and read the range again without a cursor.";
+    IdempotencyKeyReused "idempotency_key_reused" 422 "ERR" InvalidArgument 2
+        "The idempotency key belongs to a different request",
+        "Use a new idempotency key for each write, and repeat a request unchanged. Nothing was written.";
 }
 
 impl Code {

@@ -32,6 +32,8 @@ pub const KV_EXPIRES_AT: &str = "kv-expires-at";
 pub const KV_VERSION: &str = "kv-version";
 /// Request header: a cursor that is too long for the query string.
 pub const KV_CURSOR: &str = "kv-cursor";
+/// Request header of writes, and gRPC metadata: a unique text, under which the write is applied at most once.
+pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
 /// An RFC 9457 problem document with FirnDB's extension members. Absent members are not serialized.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -49,6 +49,10 @@ pub const MAX_RATE: u64 = 100_000_000;
 pub const MAX_RATE_CLIENTS: u64 = 16 << 20;
 /// Maximum length of an HTTP request target (path and query). Longer keys must use `/v1/batch` and `/v1/mget`.
 pub const MAX_TARGET_BYTES: usize = 65_534;
+/// Maximum length of an idempotency key.
+pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
+/// How long a repeat of a write with an idempotency key gets the first result, in milliseconds.
+pub const IDEMPOTENCY_WINDOW_MS: u64 = 600_000;
 
 impl Default for Limits {
     fn default() -> Self {

@@ -12,6 +12,7 @@
 //! | `dedup` | deduplication of forwarded requests across failover |
 //! | `access` | authentication, permissions and rate limits |
 //! | `expiry`, `range` | expiry times and TTLs; key ranges and their iterator |
+//! | `fingerprint` | a hash of a range's keys and versions, for the condition that it is unchanged |
 //! | `permit` | the permission of a stream, which is checked again when users change |
 //! | `backend` | a local database or a cluster node behind one interface |
 //! | `watch` | what all watches share: their index, memory and sinks |
@@ -20,8 +21,8 @@
 //! | `store` | [`Store`]: reads, writes, namespaces and stored users |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `backoff`, `limits`,
-//! `budget`, `pool`, `backpressure`, `dedup`, `waiting`, `access`, `expiry`, `range`, `permit`, `backend`, `watch`,
-//! `txn`, `agreement`, `standing`, `store`, `testing`.
+//! `budget`, `pool`, `backpressure`, `dedup`, `waiting`, `access`, `expiry`, `range`, `fingerprint`, `permit`,
+//! `backend`, `watch`, `txn`, `agreement`, `standing`, `store`, `testing`.
 #![deny(missing_docs)]
 
 pub mod access;
@@ -33,6 +34,7 @@ pub mod budget;
 pub mod dedup;
 pub mod error;
 pub mod expiry;
+pub mod fingerprint;
 pub mod limits;
 pub mod permit;
 pub mod pool;
