@@ -153,6 +153,28 @@ impl CommandError {
         }
     }
 
+    /// The same error with a code, for front ends other than RESP.
+    pub fn into_error(self) -> Error {
+        let text = match self {
+            Self::Failed(error) => return *error,
+            Self::Fenced(fenced) => return fenced.error(),
+            Self::Error(text) => text,
+            Self::Wait(_) | Self::NeedsTransaction => {
+                return Error::new(Code::Internal, "unexpected wait in a command");
+            }
+        };
+        let (prefix, detail) = text.split_once(' ').unwrap_or(("", &text));
+        let code = match prefix {
+            "WRONGTYPE" => Code::WrongType,
+            "NOPERM" => Code::PermissionDenied,
+            _ => Code::InvalidArgument,
+        };
+        match prefix {
+            "ERR" | "NOPERM" => Error::new(code, detail),
+            _ => Error::new(code, text.into_owned()),
+        }
+    }
+
     /// The code of this error, if the server is responsible for it.
     pub fn fault(&self) -> Option<Code> {
         match self {

@@ -20,6 +20,7 @@
 //! | [`script`] | Lua scripts and functions |
 //! | [`import`] | `FIRN.IMPORT`: batches of `firn import`, and the state of its follower |
 //! | [`table`] | the command table |
+//! | [`kv_batch`] | the batch of the key/value API, and how it runs as a transaction |
 //! | [`request`] | lists of commands, requests to run them, and their results |
 //! | [`wire`] | requests, replies and entries, as nodes send them to each other |
 //! | [`execute`] | runs a request on this server, or on the data of all shards |
@@ -31,6 +32,7 @@ pub mod context;
 pub mod error;
 pub mod execute;
 pub mod import;
+pub mod kv_batch;
 pub mod kv_view;
 pub(crate) mod meter;
 pub mod object;

@@ -2,7 +2,7 @@
 //!
 //! | Type | Encoding |
 //! |---|---|
-//! | integer, `bool` | varint |
+//! | integer, `bool` | varint; zigzag if it has a sign |
 //! | byte string, text | varint length, then the bytes |
 //! | list, map | varint count, then the items |
 //! | optional value | 0, or 1 and the value |
@@ -101,7 +101,17 @@ macro_rules! varint {
     };
 }
 
+/// Maps 0, -1, 1, -2 and so on to 0, 1, 2, 3.
+fn zigzag(number: i64) -> u64 {
+    ((number << 1) ^ (number >> (i64::BITS - 1))).cast_unsigned()
+}
+
+fn from_zigzag(encoded: u64) -> i64 {
+    (encoded >> 1).cast_signed() ^ -(encoded & 1).cast_signed()
+}
+
 varint!(u64, u64::from, Some);
+varint!(i64, zigzag, |n| Some(from_zigzag(n)));
 varint!(u32, u64::from, |n| u32::try_from(n).ok());
 varint!(u16, u64::from, |n| u16::try_from(n).ok());
 varint!(bool, u64::from, |n| (n <= 1).then_some(n == 1));

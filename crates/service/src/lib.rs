@@ -40,6 +40,7 @@ pub use firn_redis::state::key_counts::summary::KeySummary;
 pub use firn_redis::state::maxmemory;
 pub use firn_redis::wire::chunk;
 pub use firn_store::access::Caller;
+pub use firn_store::idempotency::IdempotencyKey;
 pub use firn_store::{
     access, agreement, backend as store, backoff, budget, dedup, error, expiry, limits, range,
     standing, txn, waiting,

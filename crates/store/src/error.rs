@@ -160,6 +160,15 @@ impl Error {
         }
     }
 
+    /// Undoes [`Error::at`].
+    #[must_use]
+    pub fn without_index(mut self) -> Self {
+        if let Some(index) = self.index.take() {
+            self.detail = self.detail.replacen(&format!("operation {index}: "), "", 1);
+        }
+        self
+    }
+
     /// Whether the server caused the error, and not the request.
     pub fn is_server_error(&self) -> bool {
         const FIRST_SERVER_ERROR_STATUS: u16 = 500;

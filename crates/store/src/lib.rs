@@ -13,6 +13,7 @@
 //! | `access` | authentication, permissions and rate limits |
 //! | `expiry`, `range` | expiry times and TTLs; key ranges and their iterator |
 //! | `fingerprint` | a hash of a range's keys and versions, for the condition that it is unchanged |
+//! | `idempotency` | idempotency keys, and the stored results of their requests |
 //! | `permit` | the permission of a stream, which is checked again when users change |
 //! | `backend` | a local database or a cluster node behind one interface |
 //! | `watch` | what all watches share: their index, memory and sinks |
@@ -21,8 +22,8 @@
 //! | `store` | [`Store`]: reads, writes, namespaces and stored users |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `backoff`, `limits`,
-//! `budget`, `pool`, `backpressure`, `dedup`, `waiting`, `access`, `expiry`, `range`, `fingerprint`, `permit`,
-//! `backend`, `watch`, `txn`, `agreement`, `standing`, `store`, `testing`.
+//! `budget`, `pool`, `backpressure`, `dedup`, `waiting`, `access`, `expiry`, `range`, `fingerprint`, `idempotency`,
+//! `permit`, `backend`, `watch`, `txn`, `agreement`, `standing`, `store`, `testing`.
 #![deny(missing_docs)]
 
 pub mod access;
@@ -35,6 +36,7 @@ pub mod dedup;
 pub mod error;
 pub mod expiry;
 pub mod fingerprint;
+pub mod idempotency;
 pub mod limits;
 pub mod permit;
 pub mod pool;

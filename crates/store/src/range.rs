@@ -10,6 +10,7 @@ use std::ops::Bound;
 
 use firn_engine::Scan;
 use firn_engine::key::prefix_end;
+use firn_engine::options::MAX_KEY_BYTES;
 use firn_replica::shard::Span;
 
 use crate::error::Result;
@@ -25,6 +26,15 @@ pub fn bounds_of(prefix: &[u8]) -> Bounds {
 /// The smallest key that is greater than `key`.
 pub fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
+}
+
+/// The exclusive end of a range whose last key is `key`. Unlike [`successor`], it is never too long for the engine.
+pub fn end_after(key: &[u8]) -> Option<Vec<u8>> {
+    if key.len() == MAX_KEY_BYTES {
+        prefix_end(key)
+    } else {
+        Some(successor(key))
+    }
 }
 
 /// The keys within `bounds`.
@@ -272,6 +282,15 @@ impl<'w> RangeIter<'w> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_end_after_a_longest_key_is_no_longer() {
+        assert_eq!(end_after(b"a"), Some(b"a\0".to_vec()));
+        let mut longest = vec![0xff; MAX_KEY_BYTES];
+        assert_eq!(end_after(&longest), None);
+        longest[0] = b'a';
+        assert_eq!(end_after(&longest), Some(b"b".to_vec()));
+    }
 
     #[test]
     fn a_prefix_narrows_the_bounds() {

@@ -5,12 +5,13 @@ use firn_replica::shard::Span;
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::history::may_have_written;
+use firn_store::budget::COUNTED_REPLY_BYTES;
 use firn_store::limits;
 use firn_store::txn::job::Txn;
 use firn_store::txn::scans::Examined;
 
 use super::{Context, ErrorStats, KeyEntry, KeyPart, Watched};
-use crate::error::{CommandError, CommandResult, Wait};
+use crate::error::{CommandError, CommandResult, Wait, read_or_stop};
 
 impl Context {
     /// Borrows the state of an attempt until [`give_back`](super::Transaction::give_back).
@@ -82,6 +83,19 @@ impl Context {
         self.depth += 1;
         let done = run(self);
         self.depth -= 1;
+        done
+    }
+
+    /// Runs the work of a step that has no command, with the limits of one.
+    pub(crate) fn run_without_command(
+        &mut self,
+        run: &mut dyn FnMut(&mut Self) -> CommandResult,
+    ) -> CommandResult {
+        self.meter.begin_command();
+        let done = read_or_stop(self.may_block, || self.nested(run));
+        let has_large_reply = self.out.bytes.len() > COUNTED_REPLY_BYTES;
+        self.meter.end_command(has_large_reply && done.is_ok());
+        self.snapshot = None;
         done
     }
 

@@ -26,7 +26,12 @@ pub(super) struct Fence {
 }
 
 impl Fence {
-    fn refuse(&self, ns: &ScopedNamespace, span: Span, blocker: &Blocker) -> CommandError {
+    pub(super) fn refuse(
+        &self,
+        ns: &ScopedNamespace,
+        span: Span,
+        blocker: &Blocker,
+    ) -> CommandError {
         let pieces = self
             .state
             .iter()

@@ -1,7 +1,7 @@
 //! How the context of a transaction over shards reads and scans through its [`ShardReads`].
 
 use firn_replica::planted::{self, Bug};
-use firn_replica::shard::Span;
+use firn_replica::shard::{Span, results};
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::range::{Bounds, EntryRef, bounds_of_span, span_of};
@@ -12,10 +12,13 @@ use super::shard_reads::{KeyScan, Page, ShardReads, span_of_prefix};
 use crate::error::{CommandError, CommandResult};
 
 impl Context {
-    /// The source of a namespace's keys, if this is a transaction over shards. System namespaces stay local.
+    /// The source of a namespace's keys, if this is a transaction over shards. System namespaces stay local,
+    /// except for that of results.
     #[inline]
     pub(crate) fn shard_reads_of(&self, ns: &ScopedNamespace) -> Option<&dyn ShardReads> {
-        self.txn.shard_reads.as_deref().filter(|_| !ns.is_system())
+        let reads = self.txn.shard_reads.as_deref()?;
+        let has_owners = !ns.is_system() || ns.name() == results::NAMESPACE;
+        has_owners.then_some(reads)
     }
 
     /// Visits the entries of a page within `span`, as changed by the transaction's writes to the namespace `id`.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use firn_replica::shard::{ShardState, Span};
+use firn_replica::shard::{ShardState, Span, results};
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::range::{Bounds, span_of};
@@ -48,6 +48,19 @@ impl Context {
         }
         let mut uses = command.uses(args);
         uses.try_for_each(|(right, key)| self.fence.check_key(&self.ns, key, right))
+    }
+
+    /// Checks that this shard may read and write a row of the namespace of [results].
+    pub(crate) fn check_result_row(&self, rows: &ScopedNamespace, row_key: &[u8]) -> CommandResult {
+        let (Some(state), Some((name, position))) =
+            (&self.fence.state, results::position_of(row_key))
+        else {
+            return Ok(());
+        };
+        let ns = self.redis.store.scoped_namespace(&self.caller, name)?;
+        self.fence.check_key(&ns, position, Right::Write)?;
+        let checked = state.check_read(rows.namespace.id(), row_key);
+        checked.map_err(|lock| self.fence.refuse(&ns, Span::of_key(position), &lock))
     }
 
     /// Keeps a command to the catalog shard, which then runs it or coordinates it, whichever shards own its keys.

@@ -7,12 +7,14 @@ use firn_store::access::Caller;
 use firn_store::backend::batch::Batch;
 use firn_store::backend::write::Receipt;
 use firn_store::store::overdue::ReadTime;
+use firn_store::store::write::Versions;
 use firn_store::txn::job::{Job as _, JobStep, Txn};
 
 use crate::context::shard_reads::ShardReads;
 use crate::context::supervisor::Supervisor;
 use crate::error::CommandError;
 use crate::execute::job::CommandJob;
+use crate::execute::stored_result::ResultRow;
 use crate::request::{CommandRequest, CommandResponse};
 use crate::state::Redis;
 
@@ -56,15 +58,18 @@ impl std::fmt::Debug for Unvalidated {
 }
 
 impl Unvalidated {
-    /// The response. It has no versions and no log index, because those belong to one shard.
-    pub async fn into_response(self) -> Result<CommandResponse, CommandError> {
+    /// The response. `versions` are those of the attempt's batch. It has no commit and no log index, because those
+    /// belong to one shard.
+    pub async fn into_response(self, versions: &Versions) -> Result<CommandResponse, CommandError> {
         let first = SeqNo(1);
         let last = SeqNo(1);
         let commit = Commit { first, last };
         let index = None;
         let ack = None;
         let lost = self.0.context.store().pool().lost_job();
-        let answer = self.0.into_answer(Some(Receipt { commit, index, ack }));
+        let answer = self
+            .0
+            .into_answer(Some(Receipt { commit, index, ack }), Some(versions));
         let response = answer.await?.ok_or(lost)?;
         Ok(CommandResponse {
             commit: None,
@@ -78,7 +83,7 @@ fn run_jobs(
     jobs: impl ExactSizeIterator<Item = Box<CommandJob>>,
     is_slow: bool,
     is_ordered: bool,
-) -> Attempted {
+) -> Result<Attempted, CommandError> {
     let mut txn = Txn::default();
     txn.may_block = true;
     txn.is_latched = !is_slow;
@@ -97,13 +102,16 @@ fn run_jobs(
         job.permit = None;
         job.context.txn.shard_reads = None;
         results.push(match step {
-            JobStep::Return if is_slow => return Attempted::Stopped(Unvalidated(job)),
-            JobStep::Return if is_alone => return Attempted::TooSlow,
+            JobStep::Return if is_slow => return Ok(Attempted::Stopped(Unvalidated(job))),
+            JobStep::Return if is_alone => return Ok(Attempted::TooSlow),
             JobStep::Return | JobStep::Later => None,
-            _ => Some(Unvalidated(job)),
+            _ => {
+                job.finish(&mut txn)?;
+                Some(Unvalidated(job))
+            }
         });
     }
-    Attempted::Ran(txn.batch, results)
+    Ok(Attempted::Ran(txn.batch, results))
 }
 
 impl Redis {
@@ -123,6 +131,9 @@ impl Redis {
             job.context.txn.instant.seed = Some(coordinated.seed);
             // The owners have waited for overdue keys. A key that expires after its fetch fails the validation.
             job.read_time = Some(ReadTime::EXEMPT);
+            if let Some(slot) = &coordinated.request.result_slot {
+                job.result_row = Some(ResultRow::new(self, slot).await?);
+            }
             if is_slow {
                 job.is_too_slow = true;
                 job.context.scripts.supervisor = Some(Arc::clone(&supervisor));
@@ -135,7 +146,7 @@ impl Redis {
         let run = self.store.pool().run(run);
         tokio::select! {
             biased;
-            attempted = run => Ok(attempted?),
+            attempted = run => attempted?,
             reply = supervisor.until_stuck(), if is_slow => Err(reply),
         }
     }

@@ -20,7 +20,9 @@ use firn_store::dedup::{
 };
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
+use firn_store::idempotency::WrittenVersions;
 use firn_store::store::overdue::ReadTime;
+use firn_store::store::write::Versions;
 use firn_store::txn::job::{Job, JobStep, Txn, Upkeep, WaitKeys};
 use firn_store::txn::write_set::PendingWrite;
 use smallvec::SmallVec;
@@ -31,13 +33,14 @@ use crate::context::multi_get;
 use crate::context::wait::{WaitKind, WaitSpec};
 use crate::error::{CommandError, CommandResult, Wait, read_or_stop};
 use crate::execute::read_ahead;
+use crate::execute::stored_result::{self, ResultRow};
 use crate::pubsub::event::{Event, notify};
 use crate::request::{AttemptResult, Blocked, CommandRequest, CommandResponse, Delivery, Form};
 use crate::script::limits;
 use crate::spec::ExecMode;
 use crate::state::Redis;
 use crate::table::COMMANDS;
-use crate::wire::stored_reply;
+use crate::wire::stored_reply::{self, Missing};
 
 /// A pipeline ends once its replies have this many bytes.
 const MAX_PIPELINE_REPLY_BYTES: usize = 1 << 20;
@@ -61,6 +64,11 @@ struct Run {
     read_bytes: usize,
     /// The positions of the job's writes in the attempt's batch.
     writes: Range<usize>,
+    /// The positions of the writes whose versions the answer reports: one for each operation of a batch, or one for
+    /// a command that replies with its version.
+    reported: Vec<Option<usize>>,
+    /// Whether the request has an idempotency key, and no result yet.
+    stores_result: bool,
     /// Set if the result is not the replies.
     answer: Option<AttemptResult>,
     is_duplicate: bool,
@@ -83,6 +91,8 @@ pub(crate) struct CommandJob {
     run: Run,
     /// The identity of a forwarded request, and the namespace of cached replies.
     pub(super) dedup: Option<(Delivery, ScopedNamespace)>,
+    /// Set if the request has an idempotency key.
+    pub(super) result_row: Option<Box<ResultRow>>,
     /// The monotonic time after which the job no longer starts, because its sender will soon time out.
     pub(super) start_by: Option<Duration>,
     /// Set by whichever comes first: the job's first run, or its caller withdrawing it at `start_by`.
@@ -126,6 +136,7 @@ impl CommandJob {
             context,
             run: Run::default(),
             dedup: None,
+            result_row: None,
             start_by: None,
             is_claimed: None,
             prefers_leader: false,
@@ -133,8 +144,8 @@ impl CommandJob {
             only_resolves: false,
             is_too_slow: false,
             permit: None,
-            read_time: (request.is_stale && !request.commands.writes()).then_some(ReadTime::EXEMPT),
-            needs_pool: request.commands.is_slow(),
+            read_time: (request.is_stale && !request.writes()).then_some(ReadTime::EXEMPT),
+            needs_pool: request.is_slow(),
             since_ms,
             on_blocked: None,
             wait_ends_at_ms: None,
@@ -204,6 +215,12 @@ impl CommandJob {
             Some(name) => context.select_namespace(name)?,
             None => context.select_existing(request.db)?,
         }
+        if let Some(row) = &self.result_row {
+            if let Some(first) = row.look_up(context, request)? {
+                return Ok(Some(first));
+            }
+            self.run.stores_result = true;
+        }
         for watched in &request.watched {
             let found = context.read_in_txn(&watched.ns, &watched.key)?;
             let is_unchanged = found.as_ref().map(|found| SeqNo(found.version)) == watched.version
@@ -249,6 +266,9 @@ impl CommandJob {
     /// The step of a job that is too much work for an event loop. Its reads may need the disk as well.
     #[cold]
     fn move_to_pool(&self) -> JobStep {
+        if self.request.batch.is_some() {
+            return JobStep::NeedsDisk;
+        }
         let Some(ns) = self.first_namespace() else {
             return JobStep::NeedsPool;
         };
@@ -283,12 +303,23 @@ impl CommandJob {
                 return Err(Wait::Ack.into());
             }
             done?;
+            if request.result_slot.is_some() {
+                stored_result::check_size(context.out.bytes.len() - reply_at)?;
+            }
             if is_from_other_shard {
                 check_remote_reply(context, reply_at)
             } else {
                 Ok(())
             }
         };
+        if let Some(batch) = &request.batch {
+            context.run_step(|context| {
+                let done = batch.run(context);
+                check(context, done)
+            })?;
+            self.run.reported = batch.write_indexes(context, self.run.writes.start);
+            return Ok(());
+        }
         let start = self.run.next;
         let (command, args) = request.commands.get(start);
         let (Some(command), Form::Single | Form::Pipeline) = (command, request.form) else {
@@ -444,10 +475,54 @@ impl CommandJob {
         }
     }
 
-    /// The result of the job, after the executor has given it back.
+    /// Completes a response with the versions that the commit has assigned.
+    fn add_versions(&self, response: &mut CommandResponse, versions: &Versions) {
+        let reported = self.run.reported.iter();
+        let mut reported = reported.map(|index| versions.of((*index)? as u64));
+        if self.request.batch.is_some() {
+            response.versions = reported.collect();
+        } else if let Some(version) = reported.next() {
+            response.append_version(version.unwrap_or(0));
+        }
+    }
+
+    /// Adds the answer to the batch, in case the forwarding node does not receive it.
+    fn store_reply(&mut self, txn: &mut Txn) -> Result<()> {
+        let is_needed =
+            |(delivery, _): &(Delivery, _)| delivery.is_retry || !self.run.writes.is_empty();
+        let dedup = self
+            .dedup
+            .clone()
+            .filter(is_needed)
+            .filter(|_| !self.run.is_duplicate);
+        let Some((delivery @ Delivery { id: Some(id), .. }, replies)) = dedup else {
+            return Ok(());
+        };
+        let answer = self.take_answer();
+        let missing = if self.run.reported.is_empty() {
+            Missing::Nothing
+        } else if self.request.batch.is_some() {
+            Missing::Versions(WrittenVersions::before(txn.batch.len(), &self.run.reported))
+        } else {
+            Missing::LastReply
+        };
+        let cached = stored_reply::encode(&answer, delivery.is_version_1, &missing);
+        self.run.answer = Some(answer);
+        let value = id.value(&cached);
+        let write = PendingWrite {
+            expiry: Some(Expiry::after(dedup::REPLY_TTL_MS, self.context.time_ms())),
+            ..PendingWrite::plain(&value)
+        };
+        txn.writes.insert(&replies, &id.key(), write);
+        txn.writes.emit(&mut txn.batch)
+    }
+
+    /// The result of the job, after the executor has given it back. The versions of a commit `over_shards` take the
+    /// place of those in the receipt.
     pub(super) async fn into_answer(
         mut self: Box<Self>,
         receipt: Option<Receipt>,
+        over_shards: Option<&Versions>,
     ) -> AttemptResult {
         let Some(Receipt { commit, index, ack }) = receipt else {
             return if self.run.is_final {
@@ -473,15 +548,11 @@ impl CommandJob {
             first: SeqNo(commit.first.0 + writes.start as u64),
             last: SeqNo(commit.first.0 + writes.end as u64 - 1),
         });
-        if let Some(own_commit) = response
-            .commit
-            .filter(|_| self.context.replies_with_version())
-        {
-            self.context.out.number(own_commit.last.0);
-            response.reply.append(&mut self.context.out.bytes);
-            if let Some(end) = response.ends.last_mut() {
-                *end = response.reply.len();
-            }
+        if !self.run.reported.is_empty() {
+            self.add_versions(
+                &mut response,
+                over_shards.unwrap_or(&Versions::Consecutive(commit)),
+            );
         }
         Ok(Some(CommandResponse {
             // With `NOLOOP`, a client is not told of its own versions.
@@ -499,8 +570,10 @@ impl CommandJob {
     fn step_in_context(&mut self, is_first: bool) -> JobStep {
         let may_block = self.context.may_block;
         if is_first && let Some(answer) = read_or_stop(may_block, || self.prepare()).transpose() {
-            if matches!(answer, Err(CommandError::Wait(_))) {
-                return JobStep::NeedsDisk;
+            match answer {
+                Err(CommandError::Wait(Wait::Ack)) => return JobStep::Later,
+                Err(CommandError::Wait(_)) => return JobStep::NeedsDisk,
+                _ => {}
             }
             *self.context.txn.needs_fresh_state.get_mut() |= answer.is_err();
             self.run.answer = Some(answer.map(Some));
@@ -632,29 +705,21 @@ impl Job for CommandJob {
         step
     }
 
-    /// Adds the answer to the batch, in case the forwarding node does not receive it.
     fn finish(&mut self, txn: &mut Txn) -> Result<()> {
-        let is_needed =
-            |(delivery, _): &(Delivery, _)| delivery.is_retry || !self.run.writes.is_empty();
-        let dedup = self
-            .dedup
-            .clone()
-            .filter(is_needed)
-            .filter(|_| !self.run.is_duplicate);
-        let Some((delivery @ Delivery { id: Some(id), .. }, replies)) = dedup else {
+        if self.context.replies_with_version() && !self.run.writes.is_empty() {
+            self.run.reported = vec![Some(self.run.writes.end - 1)];
+        }
+        // It must directly follow the job's writes.
+        self.store_reply(txn)?;
+        if !self.run.stores_result {
             return Ok(());
-        };
-        let answer = self.take_answer();
-        let ends_with_version = self.context.replies_with_version() && !self.run.writes.is_empty();
-        let cached = stored_reply::encode(&answer, delivery.is_version_1, ends_with_version);
+        }
+        let mut answer = self.take_answer();
+        if let Some(row) = &self.result_row {
+            row.store(txn, &mut answer, &self.run.reported, self.context.time_ms())?;
+        }
         self.run.answer = Some(answer);
-        let value = id.value(&cached);
-        let write = PendingWrite {
-            expiry: Some(Expiry::after(dedup::REPLY_TTL_MS, self.context.time_ms())),
-            ..PendingWrite::plain(&value)
-        };
-        txn.writes.insert(&replies, &id.key(), write);
-        txn.writes.emit(&mut txn.batch)
+        Ok(())
     }
 
     fn plan_reads(&self, stage: Stage, plan: &mut ReadPlan) {
@@ -662,6 +727,17 @@ impl Job for CommandJob {
         if stage == Stage::Keys {
             for watched in &request.watched {
                 plan.add(&watched.ns.namespace, Depth::Value, watched.key.clone());
+            }
+            if let Some(row) = &self.result_row {
+                plan.add(&row.rows.namespace, Depth::Value, row.slot.row_key.clone());
+            }
+            if let Some(batch) = &request.batch {
+                for op in batch.ops_that_read(request.notify_flags) {
+                    let backend = &self.context.store().backend;
+                    if let Ok(namespace) = backend.namespace(batch.namespace_of(op)) {
+                        plan.add(&namespace, Depth::Metadata, op.key.to_vec());
+                    }
+                }
             }
         }
         let Some(ns) = self.first_namespace() else {

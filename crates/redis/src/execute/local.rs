@@ -21,6 +21,7 @@ use crate::context::supervisor::Supervisor;
 use crate::context::wait::Unblock;
 use crate::error::CommandError;
 use crate::execute::job::CommandJob;
+use crate::execute::stored_result::ResultRow;
 use crate::request::{AttemptResult, CommandRequest, Delivery};
 use crate::state::Redis;
 
@@ -81,8 +82,7 @@ impl Redis {
             is_forwarded: origin.is_from_other_node,
         };
         // A scan would otherwise run twice, before and after a read barrier.
-        let needs_barrier =
-            !options.is_fresh && self.store.needs_read_barrier() && request.commands.scans();
+        let needs_barrier = !options.is_fresh && self.store.needs_read_barrier() && request.scans();
         if needs_barrier
             || request
                 .at_least
@@ -98,6 +98,9 @@ impl Redis {
                 .await?;
             job.dedup = Some((delivery, replies));
         }
+        if let Some(slot) = &request.result_slot {
+            job.result_row = Some(ResultRow::new(self, slot).await?);
+        }
         let mut max_wait = origin.max_wait;
         loop {
             let watched = request.watched.iter().map(|watched| &watched.key[..]);
@@ -106,7 +109,7 @@ impl Redis {
             let latches = if origin.only_resolves {
                 Vec::new()
             } else {
-                executor.latches_of(request.commands.keys().chain(watched))
+                executor.latches_of(request.keys().chain(watched))
             };
             let mut receipt = None;
             if !job.is_too_slow {
@@ -126,7 +129,7 @@ impl Redis {
                 (job, receipt) = as_running(script.as_mut()).await?;
             }
             let Some(time) = job.awaited_time() else {
-                return job.into_answer(receipt).await;
+                return job.into_answer(receipt, None).await;
             };
             job.permit = None;
             let time_left = || {

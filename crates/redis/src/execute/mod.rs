@@ -4,3 +4,4 @@ pub mod detached;
 pub(crate) mod job;
 pub mod local;
 pub mod read_ahead;
+mod stored_result;

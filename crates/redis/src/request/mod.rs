@@ -2,14 +2,18 @@
 
 pub mod multi;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::{Commit, Durability};
 use firn_store::backend::ticket::Ticket;
+use firn_store::backend::write::INLINE_WRITE_BYTES;
 use firn_store::dedup::RequestId;
+use firn_store::idempotency::ResultSlot;
 
 use crate::context::{CallStats, ErrorStats, Watched};
 use crate::error::CommandError;
+use crate::kv_batch::KvBatch;
 use crate::pubsub::event::Event;
 use crate::reply::{Proto, ReplyBuffer};
 use crate::request::multi::CommandList;
@@ -55,6 +59,10 @@ pub struct CommandRequest {
     pub blocking: Option<Blocking>,
     /// Whether a pipeline goes to one shard after the other, instead of to several at once.
     pub is_shard_by_shard: bool,
+    /// A batch of the key/value API, which takes the place of a single command.
+    pub batch: Option<Arc<KvBatch>>,
+    /// Set if a request of one step has an idempotency key.
+    pub result_slot: Option<Arc<ResultSlot>>,
 }
 
 impl CommandRequest {
@@ -77,7 +85,61 @@ impl CommandRequest {
             is_fresh: false,
             blocking: None,
             is_shard_by_shard: false,
+            batch: None,
+            result_slot: None,
         }
+    }
+
+    /// A request to run a batch.
+    pub fn of_batch(batch: Arc<KvBatch>) -> Self {
+        Self {
+            form: Form::Single,
+            batch: Some(batch),
+            ..Self::of(CommandList::default())
+        }
+    }
+
+    /// The keys that the request declares, in any namespace.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        let ops = self.batch.iter().flat_map(|batch| batch.key_ops());
+        self.commands.keys().chain(ops.map(|op| &op.key[..]))
+    }
+
+    /// Whether the request may write.
+    #[inline]
+    pub fn writes(&self) -> bool {
+        match &self.batch {
+            Some(batch) => batch.first_write().is_some(),
+            None => self.commands.writes(),
+        }
+    }
+
+    /// The size of its arguments, in bytes.
+    #[inline]
+    pub fn size(&self) -> usize {
+        match &self.batch {
+            Some(batch) => batch.bytes(),
+            None => self.commands.size(),
+        }
+    }
+
+    /// Whether the state must be up to date before the request runs, because it uses keys that it does not name.
+    pub(crate) fn scans(&self) -> bool {
+        match &self.batch {
+            Some(batch) => batch.scans(),
+            None => self.commands.scans(),
+        }
+    }
+
+    /// Whether the request must run on the blocking pool, because it scans or is large.
+    #[inline]
+    pub fn is_slow(&self) -> bool {
+        self.size() > INLINE_WRITE_BYTES || self.scans()
+    }
+
+    /// Whether nodes before format version 9 cannot decode the request.
+    pub fn is_extended(&self) -> bool {
+        self.batch.is_some() || self.result_slot.is_some()
     }
 
     /// A request with the same client state and other commands.
@@ -86,6 +148,8 @@ impl CommandRequest {
             commands,
             watched: self.watched.clone(),
             namespace: self.namespace.clone(),
+            batch: None,
+            result_slot: self.result_slot.clone(),
             ..*self
         }
     }
@@ -140,6 +204,8 @@ pub struct CommandResponse {
     pub events: Vec<Event>,
     /// The selected database after the commands.
     pub db: usize,
+    /// For each operation of a batch, the version that the batch has given its key.
+    pub versions: Vec<Option<u64>>,
     /// Raft log index of the writes.
     pub index: Option<u64>,
     /// If set, neither replies nor events may be sent before this ticket is acknowledged.
@@ -171,6 +237,16 @@ impl CommandResponse {
     pub fn reply_at(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
         &self.reply[start..self.ends[index]]
+    }
+
+    /// Completes the reply of a last command that returns the version of its write.
+    pub(crate) fn append_version(&mut self, version: u64) {
+        let mut last = ReplyBuffer::new();
+        last.number(version);
+        self.reply.append(&mut last.bytes);
+        if let Some(end) = self.ends.last_mut() {
+            *end = self.reply.len();
+        }
     }
 
     /// Appends the response to the next steps of the same pipeline.

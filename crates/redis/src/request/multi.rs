@@ -5,8 +5,6 @@
 
 use std::ops::Range;
 
-use firn_store::backend::write::INLINE_WRITE_BYTES;
-
 use crate::context::{Context, max_request};
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::pubsub::event::{Event, notify};
@@ -253,12 +251,6 @@ impl CommandList {
             .take(count)
             .filter(|(command, _)| command.is_some_and(DataCommand::runs_script));
         commands.map(|(_, args)| args.get(1))
-    }
-
-    /// Whether the commands must run on the blocking pool, because they scan or are large.
-    #[inline]
-    pub fn is_slow(&self) -> bool {
-        self.bytes.len() > INLINE_WRITE_BYTES || self.scans()
     }
 
     /// Runs some commands as one transaction. `ends` receives the end offset of each reply, at its index.

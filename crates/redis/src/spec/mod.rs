@@ -4,6 +4,7 @@ pub mod facts;
 
 use firn_store::access::requirement::{READ, READ_AND_WRITE, WRITE};
 use firn_store::access::{Caller, Requirement, Right};
+use firn_store::error::Error;
 
 use crate::context::Context;
 use crate::error::CommandResult;
@@ -561,6 +562,22 @@ impl<R> Table<R> {
             }
             slot = (slot + 1) % SLOTS;
         }
+    }
+
+    /// Applies the user's command rules to a request of the key/value API that does the same as the command `name`.
+    ///
+    /// # Errors
+    /// Permission denied.
+    pub fn require_equivalent(&self, caller: &Caller, name: &str) -> Result<(), Error> {
+        let row = self.find(name.as_bytes());
+        if row.is_some_and(|row| self.rows[usize::from(row)].is_allowed_to(caller)) {
+            return Ok(());
+        }
+        Err(Error::denied(format!(
+            "this request is equivalent to the command {name}, which the command rules of {user} do not allow; \
+             an administrator can allow it with ACL SETUSER {user} +{name}",
+            user = caller.name()
+        )))
     }
 
     /// The row of a subcommand.

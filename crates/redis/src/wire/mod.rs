@@ -7,6 +7,7 @@ pub mod chunk;
 pub(crate) mod stored_reply;
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -149,7 +150,7 @@ pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Deliv
         .iter()
         .filter(|(is_set, _)| *is_set)
         .fold(0, |all, (_, flag)| all | flag);
-    let mut out = Vec::with_capacity(128 + request.commands.size());
+    let mut out = Vec::with_capacity(128 + request.size());
     if delivery.is_version_1 {
         put_u8(&mut out, VERSION_1);
         caller.encode(&mut out);
@@ -205,7 +206,19 @@ pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Deliv
     {
         id.encode(&mut out);
     }
+    // An earlier release refuses these bytes, so the request runs on its sender.
+    if request.is_extended() {
+        put_optional(&mut out, request.batch.as_deref());
+        put_optional(&mut out, request.result_slot.as_deref());
+    }
     out
+}
+
+fn put_optional(out: &mut Vec<u8>, value: Option<&impl Wire>) {
+    value.is_some().put(out);
+    if let Some(value) = value {
+        value.put(out);
+    }
 }
 
 /// Returns `None` for malformed input. The request is `None` if the namespace of a watched key was dropped or
@@ -301,6 +314,10 @@ pub fn decode_request(
     if delivery.is_version_1 && !r.is_empty() {
         delivery.id = Some(RequestId::decode(&mut r)?);
     }
+    if !delivery.is_version_1 && !r.is_empty() {
+        request.batch = Option::get(&mut r)?.map(Arc::new);
+        request.result_slot = Option::get(&mut r)?.map(Arc::new);
+    }
     r.is_empty()
         .then_some((caller, is_same.then_some(request), delivery))
 }
@@ -337,6 +354,9 @@ pub fn encode_answer(answer: &AttemptResult, is_version_1: bool, omitted_class: 
                 put_u32(&mut out, event.class);
                 put_bytes(&mut out, event.name.as_bytes());
                 put_bytes(&mut out, &event.key);
+            }
+            if !response.versions.is_empty() {
+                response.versions.put(&mut out);
             }
         }
         Err(CommandError::Error(text)) => {
@@ -408,6 +428,12 @@ pub fn decode_answer(bytes: &[u8]) -> Option<(u8, AttemptResult)> {
                     name,
                     key,
                 });
+            }
+            if !r.is_empty() {
+                response.versions = Wire::get(&mut r)?;
+                if response.versions.is_empty() {
+                    return None;
+                }
             }
             Ok(Some(response))
         }

@@ -4,47 +4,57 @@
 //! nothing                 the answer was too large
 //! answer                  as between nodes (see `wire`)
 //! 255 | answer            its last reply is missing: the version of the request's last write
+//! 254 | versions | answer that of a batch, whose versions are counted back from the entry's own
 //! ```
 //!
-//! That version is not known before the commit. But the answer is the next operation of the batch, so its own version
-//! is one higher. Earlier releases take the third form for the first.
+//! The missing version is not known before the commit. But the answer is the next operation of the batch, so its own
+//! version is one higher. Earlier releases take the third form for the first.
 
+use firn_replica::wire::{Reader, Wire};
 use firn_store::dedup::MAX_REPLY_BYTES;
+use firn_store::idempotency::WrittenVersions;
 
 use crate::error::CommandError;
 use crate::pubsub::event::notify;
-use crate::reply::ReplyBuffer;
 use crate::request::{AttemptResult, CommandResponse};
 use crate::wire;
 
+const HAS_VERSIONS: u8 = 254;
 const ENDS_WITH_VERSION: u8 = 255;
 
-pub(crate) fn encode(
-    answer: &AttemptResult,
-    is_version_1: bool,
-    ends_with_version: bool,
-) -> Vec<u8> {
-    let mut stored = wire::encode_answer(answer, is_version_1, notify::COMMAND);
-    if stored.len() > MAX_REPLY_BYTES {
-        stored.clear();
-    } else if ends_with_version {
-        stored.insert(0, ENDS_WITH_VERSION);
+/// What an answer lacks until its writes are committed.
+pub(crate) enum Missing {
+    Nothing,
+    LastReply,
+    Versions(WrittenVersions),
+}
+
+pub(crate) fn encode(answer: &AttemptResult, is_version_1: bool, missing: &Missing) -> Vec<u8> {
+    let encoded = wire::encode_answer(answer, is_version_1, notify::COMMAND);
+    if encoded.len() > MAX_REPLY_BYTES {
+        return Vec::new();
     }
-    stored
+    match missing {
+        Missing::Nothing => encoded,
+        Missing::LastReply => [vec![ENDS_WITH_VERSION], encoded].concat(),
+        Missing::Versions(versions) => [vec![HAS_VERSIONS], versions.to_bytes(), encoded].concat(),
+    }
 }
 
 /// The answer in an entry that has this version. `None` if it is lost.
 pub(crate) fn decode(stored: &[u8], version: u64) -> Option<Result<CommandResponse, CommandError>> {
-    let incomplete = stored.strip_prefix(&[ENDS_WITH_VERSION]);
-    let (_, mut answer) = wire::decode_answer(incomplete.unwrap_or(stored))?;
-    if incomplete.is_some()
-        && let Ok(Some(response)) = &mut answer
-    {
-        let mut last = ReplyBuffer::new();
-        last.number(version.checked_sub(1)?);
-        response.reply.append(&mut last.bytes);
-        if let Some(end) = response.ends.last_mut() {
-            *end = response.reply.len();
+    let mut reader = Reader::new(stored);
+    let (missing, encoded) = match reader.u8()? {
+        ENDS_WITH_VERSION => (Missing::LastReply, reader.rest()),
+        HAS_VERSIONS => (Missing::Versions(Wire::get(&mut reader)?), reader.rest()),
+        _ => (Missing::Nothing, stored),
+    };
+    let (_, mut answer) = wire::decode_answer(encoded)?;
+    if let Ok(Some(response)) = &mut answer {
+        match missing {
+            Missing::Nothing => {}
+            Missing::LastReply => response.append_version(version.checked_sub(1)?),
+            Missing::Versions(versions) => response.versions = versions.resolve(version),
         }
     }
     answer.transpose()

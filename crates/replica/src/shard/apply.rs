@@ -250,10 +250,7 @@ impl ShardApplier<'_, '_> {
         let outcome = self.apply(change)?;
         match (&outcome, change, &mut self.state) {
             (Outcome::Created(id), Change::CreateNamespace(name), Some(state)) => {
-                let kind = NamespaceKind::of(name);
-                if kind != NamespaceKind::User {
-                    Arc::make_mut(&mut Arc::make_mut(state).system).insert(*id, kind);
-                }
+                Arc::make_mut(state).add_namespace(*id, name);
             }
             (Outcome::Dropped, ..) => {
                 if let Some(mut draft) = self.draft(0, &Causes::new()) {
@@ -672,10 +669,10 @@ impl ShardApplier<'_, '_> {
     }
 }
 
-/// Whether a copy of `piece` may hold this operation: it writes a key of the piece, or a subkey.
+/// Whether a copy of `piece` may hold this operation: it writes a key of the piece, a subkey or a result.
 fn belongs_to(piece: &Piece, state: &ShardState, operation: &Operation<'_>) -> bool {
     match state.kind_of(operation.namespace) {
-        NamespaceKind::Local => true,
+        NamespaceKind::Local | NamespaceKind::Results => true,
         _ => {
             operation.namespace == piece.namespace
                 && piece.span.contains(operation.key)

@@ -90,6 +90,13 @@ impl Intent {
         (*id == namespace).then_some(found)
     }
 
+    /// The locked keys of a namespace.
+    pub(super) fn keys_in(&self, namespace: NamespaceId) -> impl Iterator<Item = &[u8]> {
+        let start = self.keys.partition_point(|(id, _)| *id < namespace);
+        let end = self.keys.partition_point(|(id, _)| *id <= namespace);
+        self.keys[start..end].iter().map(|(_, key)| &key[..])
+    }
+
     fn spans_in(&self, namespace: NamespaceId) -> impl Iterator<Item = &Span> {
         let spans = self.spans.iter();
         spans.filter_map(move |(id, span)| (*id == namespace).then_some(span))

@@ -9,6 +9,7 @@
 //! | [`types`] | identities, transaction records and pieces |
 //! | [`operations`] | copies operations between batches |
 //! | [`intent`] | a prepared part of a write over several shards |
+//! | [`results`] | which shard owns the result of an idempotent request |
 //! | [`rows`] | the stored form of the state |
 //! | [`state`] | the state in memory, and the checks of the fence |
 //! | [`fence`] | publishes the state to readers |
@@ -33,6 +34,7 @@ pub mod cut;
 pub mod fence;
 pub mod intent;
 pub mod operations;
+pub mod results;
 pub mod rows;
 pub mod span;
 pub mod state;

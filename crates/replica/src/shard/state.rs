@@ -10,6 +10,7 @@ use firn_engine::{Db, Error, ScanOptions, SeqNo, WriteBatch};
 use crate::planted::{self, Bug};
 use crate::shard::intent::Intent;
 use crate::shard::operations::deleted_span;
+use crate::shard::results;
 use crate::shard::rows::{self, SelfRow};
 use crate::shard::span::{Span, SpanMap};
 use crate::shard::types::{
@@ -30,6 +31,8 @@ pub enum NamespaceKind {
     State,
     /// A system namespace of which each shard has its own, such as that of subkeys.
     Local,
+    /// The [results] of idempotent requests. Each belongs to the owner of its position.
+    Results,
 }
 
 impl NamespaceKind {
@@ -37,6 +40,7 @@ impl NamespaceKind {
     pub fn of(name: &str) -> Self {
         match name {
             rows::NAMESPACE => Self::State,
+            results::NAMESPACE => Self::Results,
             _ if !name.starts_with(char::is_control) => Self::User,
             _ if rows::COPIED_NAMESPACES.contains(&name) => Self::Catalog,
             _ => Self::Local,
@@ -80,6 +84,8 @@ pub struct ShardState {
     pub(super) ranges: Arc<BTreeMap<NamespaceId, SpanMap<u64>>>,
     /// The kinds of the system namespaces.
     pub(super) system: Arc<BTreeMap<NamespaceId, NamespaceKind>>,
+    /// The IDs of all namespaces.
+    pub(super) ids: Arc<BTreeMap<String, NamespaceId>>,
 }
 
 impl ShardState {
@@ -88,9 +94,7 @@ impl ShardState {
         identity: Identity,
         namespaces: impl Iterator<Item = (NamespaceId, &'a str)>,
     ) -> Self {
-        let kinds = namespaces.map(|(id, name)| (id, NamespaceKind::of(name)));
-        let system = kinds.filter(|(_, kind)| *kind != NamespaceKind::User);
-        Self {
+        let mut state = Self {
             identity,
             is_retired: false,
             is_disabled: false,
@@ -101,7 +105,20 @@ impl ShardState {
             intents: BTreeMap::new(),
             records: BTreeMap::new(),
             ranges: Arc::default(),
-            system: Arc::new(system.collect()),
+            system: Arc::default(),
+            ids: Arc::default(),
+        };
+        for (id, name) in namespaces {
+            state.add_namespace(id, name);
+        }
+        state
+    }
+
+    pub(super) fn add_namespace(&mut self, id: NamespaceId, name: &str) {
+        Arc::make_mut(&mut self.ids).insert(name.to_owned(), id);
+        let kind = NamespaceKind::of(name);
+        if kind != NamespaceKind::User {
+            Arc::make_mut(&mut self.system).insert(id, kind);
         }
     }
 
@@ -173,6 +190,7 @@ impl ShardState {
             keys.extend(taken.map(|_| key.to_owned()));
         }
         Arc::make_mut(&mut self.system).retain(|id, _| !is_dropped(*id));
+        Arc::make_mut(&mut self.ids).retain(|_, id| !is_dropped(*id));
         keys
     }
 
@@ -221,9 +239,23 @@ impl ShardState {
         }
     }
 
-    /// Whether the shard owns a key of a user's namespace.
+    /// The key that decides the owner of this one: itself, or the position of a result. A result whose namespace was
+    /// dropped stands for itself, and so belongs to the catalog shard.
+    #[inline]
+    fn position_of<'k>(&self, namespace: NamespaceId, key: &'k [u8]) -> (NamespaceId, &'k [u8]) {
+        if self.kind_of(namespace) == NamespaceKind::Results
+            && let Some((name, position)) = results::position_of(key)
+            && let Some(id) = self.ids.get(name)
+        {
+            return (*id, position);
+        }
+        (namespace, key)
+    }
+
+    /// Whether the shard owns a key of a user's namespace, or a result.
     #[inline]
     pub fn owns(&self, namespace: NamespaceId, key: &[u8]) -> bool {
+        let (namespace, key) = self.position_of(namespace, key);
         self.ranges(namespace).get(key).is_some()
     }
 
@@ -244,23 +276,37 @@ impl ShardState {
         outgoing.and_then(|state| (!state.is_released).then_some(&state.piece))
     }
 
-    /// The intents that lock a key of `span`.
+    /// The intents that lock a key of `span`, or a result whose position is there.
     pub fn intents_in<'a>(
         &'a self,
         namespace: NamespaceId,
         span: &'a Span,
     ) -> impl Iterator<Item = &'a Arc<Intent>> {
         let intents = self.intents.values();
-        intents.filter(move |intent| intent.locks_any(namespace, span))
+        intents.filter(move |intent| {
+            intent.locks_any(namespace, span) || self.locks_result_in(intent, namespace, span)
+        })
+    }
+
+    fn locks_result_in(&self, intent: &Intent, namespace: NamespaceId, span: &Span) -> bool {
+        let Some(&results) = self.ids.get(results::NAMESPACE) else {
+            return false;
+        };
+        intent.keys_in(results).any(|row_key| {
+            let (id, position) = self.position_of(results, row_key);
+            id == namespace && span.contains(position)
+        })
     }
 
     /// Checks that the stored value of a key is its current one: the shard owns it, and no intent locks it.
     #[inline]
     pub fn check_read(&self, namespace: NamespaceId, key: &[u8]) -> Result<(), Blocker> {
         match self.kind_of(namespace) {
-            NamespaceKind::User if !self.owns(namespace, key) => return Err(Blocker::WrongShard),
+            NamespaceKind::User | NamespaceKind::Results if !self.owns(namespace, key) => {
+                return Err(Blocker::WrongShard);
+            }
             // An intent may depend on the marker of an unfinished collection, which garbage collection would delete.
-            NamespaceKind::User | NamespaceKind::Local => {}
+            NamespaceKind::User | NamespaceKind::Results | NamespaceKind::Local => {}
             NamespaceKind::Catalog | NamespaceKind::State => return Ok(()),
         }
         let mut intents = self.intents.values();
@@ -311,7 +357,8 @@ impl ShardState {
         };
         let check_key = |namespace, key: &[u8]| {
             self.check_read(namespace, key)?;
-            check_frozen(namespace, &|piece| piece.contains(key))
+            let (namespace, position) = self.position_of(namespace, key);
+            check_frozen(namespace, &|piece| piece.contains(position))
         };
         let checks = conditions.iter().map(|c| check_key(c.namespace, &c.key));
         let writes = operations.map(|operation| {
@@ -324,7 +371,9 @@ impl ShardState {
                     Ok(())
                 }
                 (NamespaceKind::Catalog | NamespaceKind::State, _) => Err(Blocker::WrongShard),
-                (NamespaceKind::User, None) => check_key(namespace, operation.key),
+                (NamespaceKind::User, None) | (NamespaceKind::Results, _) => {
+                    check_key(namespace, operation.key)
+                }
                 (NamespaceKind::User, Some(span)) => {
                     self.check_read_span(namespace, &span)?;
                     check_frozen(namespace, &|piece| piece.overlaps(&span))

@@ -1,5 +1,6 @@
 //! Redis commands over gRPC.
 
+use firn_service::IdempotencyKey;
 use firn_service::error::Result;
 use firn_service::redis::value::Reply;
 
@@ -11,10 +12,14 @@ use crate::http::RequestHandler;
 pub(crate) async fn command(
     frontend: &RequestHandler,
     request: CommandRequest,
+    key: Result<Option<IdempotencyKey>>,
 ) -> Result<CommandResponse> {
     let words = request.words.into_iter().map(Vec::from).collect();
     let namespace = kv::namespace(&request.namespace);
-    let reply = frontend.for_commands().command(namespace, &[words]).await?;
+    let reply = frontend
+        .for_commands()
+        .command_with(namespace, &[words], key?)
+        .await?;
     Ok(CommandResponse {
         reply: reply.into_iter().next().map(value),
     })

@@ -164,7 +164,10 @@ impl GrpcFrontend {
         };
         match method.run {
             Dispatch::Get => call.unary(|request| kv::get(frontend, request)).await,
-            Dispatch::Put => call.unary(|request| kv::put(frontend, request)).await,
+            Dispatch::Put => {
+                let key = call.idempotency_key();
+                call.unary(|request| kv::put(frontend, request, key)).await
+            }
             Dispatch::Boxed(run) | Dispatch::LongLived(run) => run(frontend, call).await,
             Dispatch::Reflection(_) => {
                 let detail = "this method requires a request stream";

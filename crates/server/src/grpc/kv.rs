@@ -1,26 +1,24 @@
-//! Point reads and writes, batches, range deletes over gRPC.
+//! Point reads and writes, and range deletes over gRPC.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_api::http::DOCUMENT_TYPE;
 use firn_engine::Durability as EngineDurability;
 use firn_service::error::{Error, Result};
 use firn_service::expiry::{Expiry as ServiceExpiry, checked_expiry};
-use firn_service::range::Range;
-use firn_service::request::batch::{Action, Op};
-use firn_service::request::kv::{Condition, Write};
-use firn_service::{Consistency, DEFAULT_NAMESPACE, Service};
+use firn_service::range::{Range, end_after};
+use firn_service::request::kv::{Condition, Content, ValueType, Write, WriteOptions};
+use firn_service::{Consistency, DEFAULT_NAMESPACE, IdempotencyKey, Service};
 
-use crate::grpc::proto::batch_request::op::Kind as OpKind;
-use crate::grpc::proto::batch_request::{Op as ProtoOp, put};
 use crate::grpc::proto::condition::Kind as ConditionKind;
 use crate::grpc::proto::multi_get_response::Found;
 use crate::grpc::proto::put_request::Expiry;
 use crate::grpc::proto::{
-    BatchRequest, BatchResponse, Condition as ProtoCondition, Consistency as ProtoConsistency,
-    DeleteRangeRequest, DeleteRangeResponse, DeleteRequest, DeleteResponse, Durability, Entry,
-    GetRequest, GetResponse, KeyRange, MultiGetRequest, MultiGetResponse, PutRequest, PutResponse,
+    Condition as ProtoCondition, Consistency as ProtoConsistency, DeleteRangeRequest,
+    DeleteRangeResponse, DeleteRequest, DeleteResponse, Durability, Entry, GetRequest, GetResponse,
+    KeyRange, MultiGetRequest, MultiGetResponse, PutRequest, PutResponse,
 };
 use crate::http::RequestHandler;
 
@@ -48,7 +46,7 @@ pub(crate) fn consistency(number: i32) -> Result<Consistency> {
     })
 }
 
-fn durability(service: &Service, number: i32) -> Result<EngineDurability> {
+pub(super) fn durability(service: &Service, number: i32) -> Result<EngineDurability> {
     Ok(match Durability::try_from(number) {
         Ok(Durability::Unspecified) => service.store().default_durability(),
         Ok(Durability::Sync) => EngineDurability::Sync,
@@ -61,7 +59,7 @@ fn durability(service: &Service, number: i32) -> Result<EngineDurability> {
     })
 }
 
-fn durability_to_proto(level: EngineDurability) -> i32 {
+pub(super) fn durability_to_proto(level: EngineDurability) -> i32 {
     let named = match level {
         EngineDurability::Sync => Durability::Sync,
         EngineDurability::Buffered => Durability::Buffered,
@@ -69,26 +67,40 @@ fn durability_to_proto(level: EngineDurability) -> i32 {
     named.into()
 }
 
-fn condition(requested: Option<ProtoCondition>) -> Result<Option<Condition>> {
+pub(super) fn condition(requested: Option<ProtoCondition>) -> Result<Option<Condition>> {
     let Some(requested) = requested else {
         return Ok(None);
     };
-    Ok(Some(match requested.kind {
-        Some(ConditionKind::Absent(true)) => Condition::Absent,
-        Some(ConditionKind::Exists(true)) => Condition::Exists,
-        Some(ConditionKind::Version(version)) => Condition::Version(version),
-        Some(ConditionKind::Absent(false) | ConditionKind::Exists(false)) => {
-            let detail = "condition: absent and exists must be true or omitted";
-            return Err(Error::invalid(detail));
-        }
-        None => {
-            let detail = "condition: one of absent, exists and version is required";
-            return Err(Error::invalid(detail));
-        }
-    }))
+    match requested.kind {
+        Some(ConditionKind::Absent(absent)) => Condition::from_fields(Some(absent), None, None),
+        Some(ConditionKind::Exists(exists)) => Condition::from_fields(None, Some(exists), None),
+        Some(ConditionKind::Version(version)) => Condition::from_fields(None, None, Some(version)),
+        None => Err(Error::invalid(
+            "condition: one of absent, exists and version is required",
+        )),
+    }
 }
 
-fn expiry(service: &Service, requested: Option<Expiry>) -> Result<Option<ServiceExpiry>> {
+pub(super) fn value_type(name: &str) -> Result<ValueType> {
+    if name.is_empty() {
+        return Ok(ValueType::String);
+    }
+    ValueType::parse(name)
+}
+
+/// The `type` of a string or a document in a response.
+pub(super) fn type_name(is_document: bool) -> String {
+    if is_document {
+        DOCUMENT_TYPE.to_owned()
+    } else {
+        String::new()
+    }
+}
+
+pub(super) fn expiry(
+    service: &Service,
+    requested: Option<Expiry>,
+) -> Result<Option<ServiceExpiry>> {
     Ok(match requested {
         None => None,
         Some(Expiry::TtlMs(ms)) => Some(
@@ -105,9 +117,16 @@ fn expiry(service: &Service, requested: Option<Expiry>) -> Result<Option<Service
 
 /// Converts a `KeyRange`. Absent fields leave the range unbounded.
 pub(crate) fn range(requested: Option<KeyRange>) -> Range {
-    let KeyRange { start, end, prefix } = requested.unwrap_or_default();
-    let owned = |bytes: Option<Bytes>| bytes.map(Vec::from);
-    Range::new(owned(start), owned(end), owned(prefix))
+    let requested = requested.unwrap_or_default();
+    let mut end = requested.end.map(Vec::from);
+    if requested.include_end {
+        end = end.as_deref().and_then(end_after);
+    }
+    Range::new(
+        requested.start.map(Vec::from),
+        end,
+        requested.prefix.map(Vec::from),
+    )
 }
 
 /// Converts a `KeyRange` and rejects an empty range.
@@ -122,8 +141,8 @@ pub(crate) fn non_empty_range(requested: Option<KeyRange>) -> Result<Range> {
 
 /// Returns whether the range has a non-empty bound. Empty bounds do not count, so that an unset variable in the caller
 /// cannot delete every key.
-fn is_bounded(KeyRange { start, end, prefix }: &KeyRange) -> bool {
-    let bounds = [start, end, prefix];
+pub(super) fn is_bounded(range: &KeyRange) -> bool {
+    let bounds = [&range.start, &range.end, &range.prefix];
     bounds
         .iter()
         .any(|bound| bound.as_ref().is_some_and(|bytes| !bytes.is_empty()))
@@ -133,18 +152,23 @@ pub(crate) async fn get(frontend: &RequestHandler, request: GetRequest) -> Resul
     let level = consistency(request.consistency)?;
     let found = frontend
         .service
-        .get(namespace(&request.namespace), request.key, level);
-    let Some(entry) = found.await? else {
+        .get_content(namespace(&request.namespace), request.key, level);
+    let Some(Content { entry, is_document }) = found.await? else {
         return Err(Error::new(Code::NotFound, "the key does not exist"));
     };
     Ok(GetResponse {
+        r#type: type_name(is_document),
         version: entry.version.0,
         expires_at_ms: entry.expires_at_ms,
         value: Bytes::from_owner(entry.value),
     })
 }
 
-pub(crate) async fn put(frontend: &RequestHandler, request: PutRequest) -> Result<PutResponse> {
+pub(crate) async fn put(
+    frontend: &RequestHandler,
+    request: PutRequest,
+    key: Result<Option<IdempotencyKey>>,
+) -> Result<PutResponse> {
     let service = &frontend.service;
     let write = Write {
         key: request.key,
@@ -153,7 +177,13 @@ pub(crate) async fn put(frontend: &RequestHandler, request: PutRequest) -> Resul
         condition: condition(request.condition)?,
         durability: durability(service, request.durability)?,
     };
-    let done = service.write(namespace(&request.namespace), write).await?;
+    let options = WriteOptions {
+        value_type: value_type(&request.r#type)?,
+        idempotency_key: key?,
+    };
+    let done = service
+        .write_with(namespace(&request.namespace), write, options)
+        .await?;
     Ok(PutResponse {
         version: done.version,
         durability: durability_to_proto(done.durability),
@@ -163,6 +193,7 @@ pub(crate) async fn put(frontend: &RequestHandler, request: PutRequest) -> Resul
 pub(crate) async fn delete(
     frontend: &RequestHandler,
     request: DeleteRequest,
+    key: Result<Option<IdempotencyKey>>,
 ) -> Result<DeleteResponse> {
     let condition = condition(request.condition)?;
     if condition == Some(Condition::Absent) {
@@ -176,9 +207,13 @@ pub(crate) async fn delete(
         condition,
         durability: durability(&frontend.service, request.durability)?,
     };
+    let options = WriteOptions {
+        idempotency_key: key?,
+        ..WriteOptions::default()
+    };
     let done = frontend
         .service
-        .write(namespace(&request.namespace), write)
+        .write_with(namespace(&request.namespace), write, options)
         .await?;
     Ok(DeleteResponse {
         version: done.version,
@@ -197,12 +232,12 @@ pub(crate) async fn multi_get(
         .multi_get(namespace(&request.namespace), keys, level)
         .await?;
     let found = entries.into_iter().map(|(key, entry)| Found {
-        entry: entry.map(|entry| Entry {
+        entry: entry.map(|Content { entry, is_document }| Entry {
             key: key.into(),
             version: entry.version.0,
             expires_at_ms: entry.expires_at_ms,
             value: Bytes::from_owner(entry.value),
-            r#type: String::new(),
+            r#type: type_name(is_document),
         }),
     });
     Ok(MultiGetResponse {
@@ -210,78 +245,10 @@ pub(crate) async fn multi_get(
     })
 }
 
-pub(crate) async fn batch(
-    frontend: &RequestHandler,
-    request: BatchRequest,
-) -> Result<BatchResponse> {
-    let service = &frontend.service;
-    let durability = durability(service, request.durability)?;
-    let max_ops = service.store().limits().batch_ops;
-    let name = "limits.batch_ops";
-    firn_service::limits::within(Code::LimitExceeded, name, max_ops, request.ops.len() as u64)?;
-    let mut ops = Vec::with_capacity(request.ops.len());
-    for (index, op) in request.ops.into_iter().enumerate() {
-        ops.push(operation(service, op).map_err(|e| e.at(index))?);
-    }
-    let done = service
-        .batch(namespace(&request.namespace), ops, durability)
-        .await?;
-    let versions = done.versions.into_iter().map(Option::unwrap_or_default);
-    Ok(BatchResponse {
-        versions: versions.collect(),
-        durability: durability_to_proto(done.durability),
-    })
-}
-
-fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
-    let condition = condition(op.condition)?;
-    let (key, action) = match op.kind {
-        Some(OpKind::Put(it)) => {
-            let requested = it.expiry.map(|requested| match requested {
-                put::Expiry::TtlMs(ms) => Expiry::TtlMs(ms),
-                put::Expiry::ExpiresAtMs(ms) => Expiry::ExpiresAtMs(ms),
-            });
-            let expiry = expiry(service, requested)?;
-            let value = it.value;
-            let action = Action::Put { value, expiry };
-            (it.key, action)
-        }
-        Some(OpKind::Delete(it)) => (it.key, Action::Delete),
-        Some(OpKind::Check(it)) => {
-            if condition.is_none() {
-                return Err(Error::invalid("condition: required for a check"));
-            }
-            (it.key, Action::Check)
-        }
-        Some(OpKind::DeleteRange(range)) => {
-            if condition.is_some() {
-                return Err(Error::invalid("condition: not allowed for delete_range"));
-            }
-            if !is_bounded(&range) {
-                let detail = "delete_range: start, end or prefix is required";
-                return Err(Error::invalid(detail));
-            }
-            (
-                Bytes::new(),
-                Action::DeleteRange(non_empty_range(Some(range))?),
-            )
-        }
-        None => {
-            let detail = "kind: one of put, delete, delete_range and check is required";
-            return Err(Error::invalid(detail));
-        }
-    };
-    Ok(Op {
-        namespace: (!op.namespace.is_empty()).then_some(op.namespace),
-        key,
-        action,
-        condition,
-    })
-}
-
 pub(crate) async fn delete_range(
     frontend: &RequestHandler,
     request: DeleteRangeRequest,
+    key: Result<Option<IdempotencyKey>>,
 ) -> Result<DeleteRangeResponse> {
     let durability = durability(&frontend.service, request.durability)?;
     if request.range.as_ref().is_some_and(is_bounded) == request.all {
@@ -289,10 +256,10 @@ pub(crate) async fn delete_range(
             "range: give start, end or prefix, or all to delete every key of the namespace";
         return Err(Error::invalid(detail));
     }
-    let range = non_empty_range(request.range)?;
+    let range = range(request.range);
     let done = frontend
         .service
-        .delete_range(namespace(&request.namespace), range, durability)
+        .delete_range(namespace(&request.namespace), range, durability, key?)
         .await?;
     Ok(DeleteRangeResponse {
         version: done.versions.first().copied().flatten().unwrap_or_default(),

@@ -14,6 +14,7 @@
 //! `GrpcBody` ends the request when its trailers are sent.
 
 mod admin;
+mod batch;
 mod codec;
 mod command;
 mod dispatch;
@@ -51,6 +52,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_service::IdempotencyKey;
 use firn_service::error::{Error, Result};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
@@ -66,6 +68,7 @@ use tonic::codegen::{BoxFuture, Service as _};
 use crate::grpc::unary::CallBody;
 use crate::http::body::ReplyBody;
 use crate::http::request::Request;
+use crate::http::write_headers;
 
 const TIMEOUT: &str = "grpc-timeout";
 /// Maximum request size of methods that carry no values.
@@ -149,6 +152,11 @@ impl BufferedCall<'_> {
     /// Converts the call to a request for tonic.
     fn into_request(self) -> http::Request<ReplyBody> {
         http::Request::from_parts(self.parts, ReplyBody::full(self.bytes))
+    }
+
+    /// The idempotency key in the metadata.
+    fn idempotency_key(&self) -> Result<Option<IdempotencyKey>> {
+        write_headers::idempotency_key(&self.parts.headers, None)
     }
 
     /// Decodes the request, runs the handler and encodes its response.

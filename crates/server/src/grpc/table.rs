@@ -8,7 +8,7 @@ use firn_service::access::requirement::{READ, WRITE};
 use firn_service::access::{Requirement, Right};
 
 use crate::grpc::{
-    BufferedCall, GrpcFrontend, Reflection, Reply, admin, command, health, kv, range, watch,
+    BufferedCall, GrpcFrontend, Reflection, Reply, admin, batch, command, health, kv, range, watch,
 };
 use crate::http::RequestHandler;
 
@@ -69,6 +69,16 @@ macro_rules! unary {
     };
 }
 
+/// Wraps a unary handler that also gets the idempotency key.
+macro_rules! keyed {
+    ($handler:path) => {
+        Dispatch::Boxed(|frontend, call| {
+            let key = call.idempotency_key();
+            Box::pin(call.unary(move |request| $handler(frontend, request, key)))
+        })
+    };
+}
+
 macro_rules! methods {
     ($($path:literal ($requirement:expr) $op:literal $size:ident $http:literal $run:expr;)*) => {
         /// Every method.
@@ -81,16 +91,16 @@ macro_rules! methods {
 methods! {
     "/firn.v1.KV/Get" (Requirement::Keys(READ)) "get" Small "GET /v1/keys/{key}" Dispatch::Get;
     "/firn.v1.KV/Put" (Requirement::Keys(WRITE)) "put" Value "PUT /v1/keys/{key}" Dispatch::Put;
-    "/firn.v1.KV/Delete" (Requirement::Keys(WRITE)) "delete" Small "DELETE /v1/keys/{key}" unary!(kv::delete);
+    "/firn.v1.KV/Delete" (Requirement::Keys(WRITE)) "delete" Small "DELETE /v1/keys/{key}" keyed!(kv::delete);
     "/firn.v1.KV/MultiGet" (Requirement::Keys(READ)) "mget" Body "POST /v1/mget" unary!(kv::multi_get);
-    "/firn.v1.KV/Batch" (Requirement::Keys(WRITE)) "batch" Body "POST /v1/batch" unary!(kv::batch);
+    "/firn.v1.KV/Batch" (Requirement::Keys(WRITE)) "batch" Body "POST /v1/batch" keyed!(batch::batch);
     "/firn.v1.KV/Range" (Requirement::Range(Right::Read)) "range" Small "GET /v1/range"
         Dispatch::Boxed(|frontend, call| Box::pin(range::call(Arc::clone(frontend), call)));
     "/firn.v1.KV/DeleteRange" (Requirement::Range(Right::Write)) "delete_range" Small "DELETE /v1/range"
-        unary!(kv::delete_range);
+        keyed!(kv::delete_range);
     "/firn.v1.KV/Watch" (Requirement::Range(Right::Read)) "watch" Small "GET /v1/watch"
         Dispatch::LongLived(|frontend, call| Box::pin(watch::call(Arc::clone(frontend), call)));
-    "/firn.v1.KV/Command" (Requirement::Authenticated) "command" Body "POST /v1/command" unary!(command::command);
+    "/firn.v1.KV/Command" (Requirement::Authenticated) "command" Body "POST /v1/command" keyed!(command::command);
 
     "/firn.v1.Namespaces/List" (Requirement::Authenticated) "namespace" Small "GET /v1/ns" unary!(admin::list);
     "/firn.v1.Namespaces/Get" (Requirement::Authenticated) "namespace" Small "GET /v1/ns/{ns}" unary!(admin::info);

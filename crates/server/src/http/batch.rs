@@ -1,155 +1,99 @@
 //! Batches and multi-gets over HTTP.
 
-use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{
-    BatchBody, BatchOp, BatchReply, KV_CONSISTENCY, KeyRef, MgetBody, Ttl, bytes_member,
-};
-use firn_api::text::Enc;
-use firn_api::{duration, text};
-use firn_engine::Entry;
+use firn_api::http::{DOCUMENT_TYPE, KV_CONSISTENCY, KeyRef, MgetBody, push_typed_entry};
+use firn_api::text::{self, Enc};
 use firn_service::error::{Error, Result};
-use firn_service::expiry::checked_expiry;
-use firn_service::range::Range;
-use firn_service::request::batch::{Action, Op};
-use firn_service::request::kv::Condition;
+use firn_service::request::batch::{BatchWritten, KvBatch};
+use firn_service::request::kv::Content;
 use firn_service::{Core, durability_name};
+use http::request::Parts;
 use http::{HeaderValue, StatusCode};
-use std::time::Duration;
 
+use crate::http::batch_body::BatchBody;
 use crate::http::body::Upload;
 use crate::http::query::Params;
-use crate::http::{Reply, RequestHandler, json, json_bytes};
+use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
+use crate::http::{Reply, RequestHandler, json_bytes, written};
 
 /// `POST /v1/batch`.
 pub(crate) async fn batch(
     frontend: &RequestHandler,
     ns: &str,
-    query: Option<&str>,
+    parts: &Parts,
     body: &mut Upload,
 ) -> Result<Reply> {
-    let params = Params::parse(query, &["durability"])?;
+    let params = Params::parse(parts.uri.query(), &["durability", KEY_PARAMETER])?;
     let durability = params.durability(&frontend.service)?;
-    let translate_all = |service: &Core, body: BatchBody| -> Result<Vec<Op>> {
-        let ops = body.ops.into_iter().enumerate();
-        ops.map(|(index, op)| translate(service, op).map_err(|e| e.at(index)))
-            .collect()
-    };
-    let (ops, _reservation) = frontend.json_body(body, translate_all).await?;
-    let done = frontend.service.batch(ns, ops, durability).await?;
-    let last = done
-        .versions
+    refuse_conditions(&parts.headers)?;
+    let key = idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?;
+    let translate = |core: &Core, body: BatchBody| body.into_ops(core);
+    let (ops, _reservation) = frontend.json_body(body, translate).await?;
+    let namespace = ns.to_owned();
+    let done = frontend
+        .service
+        .apply(KvBatch { namespace, ops }, durability, key)
+        .await?;
+    let last = done.versions.iter().flatten().max().copied();
+    let durability = done.durability;
+    let bytes = done
+        .results
         .iter()
         .flatten()
-        .max()
-        .copied()
-        .unwrap_or_default();
-    let name = durability_name(done.durability).into();
-    let reply = json(
-        StatusCode::OK,
-        &BatchReply {
-            versions: done.versions,
-            durability: name,
-        },
-    );
-    Ok(crate::http::written(reply, last, done.durability))
+        .map(|(_, found)| found.value.len())
+        .sum();
+    let render = move |_: &Core| Ok(render_batch(&done));
+    let out = frontend
+        .service
+        .inline_or_blocking(bytes, render)
+        .await
+        .map_err(Error::after_commit)?;
+    Ok(written(
+        json_bytes(StatusCode::OK, out),
+        last.unwrap_or_default(),
+        durability,
+    ))
 }
 
-fn translate(service: &Core, op: BatchOp) -> Result<Op> {
-    let bytes = |name: &str, plain: &Option<String>, b64: &Option<String>| {
-        bytes_member(name, plain.as_deref(), b64.as_deref())
-            .map_err(|e| Error::new(Code::InvalidEncoding, e))
-    };
-    let key = bytes("key", &op.key, &op.key_b64)?;
-    let value = bytes("value", &op.value, &op.value_b64)?;
-    let start = bytes("start", &op.start, &op.start_b64)?;
-    let end = bytes("end", &op.end, &op.end_b64)?;
-    let prefix = bytes("prefix", &op.prefix, &op.prefix_b64)?;
-    let expires = match (&op.ttl, op.expires_at_ms) {
-        (Some(_), Some(_)) => {
-            return Err(Error::invalid("ttl and expires_at_ms exclude each other"));
-        }
-        (Some(Ttl::Seconds(seconds)), None) => {
-            Some(service.store().expiry_of(Duration::from_secs(*seconds))?)
-        }
-        (Some(Ttl::Text(ttl)), None) => {
-            let ttl = duration::parse(ttl).map_err(|e| Error::invalid(format!("ttl: {e}")))?;
-            Some(service.store().expiry_of(ttl)?)
-        }
-        (None, Some(ms)) => Some(checked_expiry(ms)?),
-        (None, None) => None,
-    };
-    let condition = match (op.if_absent, op.if_exists, op.if_version) {
-        (false, false, None) => None,
-        (true, false, None) => Some(Condition::Absent),
-        (false, true, None) => Some(Condition::Exists),
-        (false, false, Some(version)) => Some(Condition::Version(version)),
-        _ => {
-            return Err(Error::invalid(
-                "if_absent, if_exists and if_version exclude each other",
-            ));
-        }
-    };
-    let check_field = |name: &str, given: bool, allowed: bool| {
-        if given && !allowed {
-            return Err(Error::invalid(format!("{} takes no {name}", op.op)));
-        }
-        Ok(())
-    };
-    let is_put = op.op == "put";
-    let is_range_delete = op.op == "delete_range";
-    let keyed = matches!(op.op.as_str(), "put" | "delete" | "check");
-    if !keyed && !is_range_delete {
-        let detail = format!(
-            "op {:?} is not one of put, delete, delete_range, check",
-            op.op
-        );
-        return Err(Error::invalid(detail));
+fn render_batch(done: &BatchWritten) -> Vec<u8> {
+    let mut out = b"{\"versions\":".to_vec();
+    push_list(&mut out, &done.versions, |out, version| {
+        text::push_number(out, *version)
+    });
+    out.extend_from_slice(b",\"durability\":");
+    text::push_json_string(&mut out, durability_name(done.durability));
+    if !done.results.is_empty() {
+        out.extend_from_slice(b",\"results\":");
+        push_list(&mut out, &done.results, |out, (key, found)| {
+            let kind = found.is_document.then_some(DOCUMENT_TYPE);
+            // This encoding accepts any bytes.
+            let _ = push_typed_entry(
+                out,
+                key,
+                Some(&found.value),
+                kind,
+                found.version,
+                found.expires_at_ms,
+                Enc::Auto,
+            );
+        });
     }
-    check_field("value", value.is_some(), is_put)?;
-    check_field("expiry", expires.is_some(), is_put)?;
-    check_field("key", key.is_some(), keyed)?;
-    check_field("condition", condition.is_some(), keyed)?;
-    check_field(
-        "start, end or prefix",
-        start.is_some() || end.is_some() || prefix.is_some(),
-        is_range_delete,
-    )?;
-    let missing = |name: &str| Error::invalid(format!("{} needs {name}", op.op));
-    let action = match op.op.as_str() {
-        "put" => Action::Put {
-            value: value.ok_or_else(|| missing("value or value_b64"))?.into(),
-            expiry: expires,
-        },
-        "delete" => Action::Delete,
-        "delete_range" => {
-            if start.is_none() && end.is_none() && prefix.is_none() {
-                return Err(missing("start, end or prefix"));
-            }
-            let range = Range::new(start, end, prefix);
-            if range.is_empty() {
-                return Err(Error::invalid(
-                    "the start of the range is not before its end",
-                ));
-            }
-            Action::DeleteRange(range)
+    out.push(b'}');
+    out
+}
+
+fn push_list<T>(out: &mut Vec<u8>, items: &[Option<T>], push: fn(&mut Vec<u8>, &T)) {
+    out.push(b'[');
+    for (index, item) in items.iter().enumerate() {
+        if index > 0 {
+            out.push(b',');
         }
-        _ => {
-            condition.ok_or_else(|| missing("if_absent, if_exists or if_version"))?;
-            Action::Check
+        match item {
+            Some(item) => push(out, item),
+            None => out.extend_from_slice(b"null"),
         }
-    };
-    let key = match key {
-        Some(key) => Bytes::from(key),
-        None if is_range_delete => Bytes::new(),
-        None => return Err(missing("key or key_b64")),
-    };
-    Ok(Op {
-        namespace: op.ns,
-        key,
-        action,
-        condition,
-    })
+    }
+    out.push(b']');
 }
 
 /// `POST /v1/mget`.
@@ -174,8 +118,8 @@ pub(crate) async fn mget(
     };
     let (keys, _reservation) = frontend.json_body(body, decode).await?;
     let entries = frontend.service.multi_get(ns, keys, consistency).await?;
-    let bytes = |(key, entry): &(Vec<u8>, Option<Entry>)| {
-        key.len() + entry.as_ref().map_or(0, |entry| entry.value.len())
+    let bytes = |(key, entry): &(Vec<u8>, Option<Content>)| {
+        key.len() + entry.as_ref().map_or(0, |found| found.entry.value.len())
     };
     let bytes = entries.iter().map(bytes).sum();
     let render = move |_: &Core| render(&entries, enc);
@@ -187,22 +131,31 @@ pub(crate) async fn mget(
     Ok(reply)
 }
 
-fn render(entries: &[(Vec<u8>, Option<Entry>)], enc: Enc) -> Result<Vec<u8>> {
+fn render(entries: &[(Vec<u8>, Option<Content>)], enc: Enc) -> Result<Vec<u8>> {
     let mut out = b"{\"entries\":[".to_vec();
     for (index, (key, entry)) in entries.iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        let Some(entry) = entry else {
+        let Some(Content { entry, is_document }) = entry else {
             out.extend_from_slice(b"null");
             continue;
         };
         let value = Some(&*entry.value);
         let version = entry.version.0;
-        firn_api::http::push_entry(&mut out, key, value, version, entry.expires_at_ms, enc)
-            .map_err(|_| {
-                Error::new(Code::NotUtf8, "not valid UTF-8, which enc=utf8 requires").at(index)
-            })?;
+        let kind = is_document.then_some(DOCUMENT_TYPE);
+        push_typed_entry(
+            &mut out,
+            key,
+            value,
+            kind,
+            version,
+            entry.expires_at_ms,
+            enc,
+        )
+        .map_err(|_| {
+            Error::new(Code::NotUtf8, "not valid UTF-8, which enc=utf8 requires").at(index)
+        })?;
     }
     out.extend_from_slice(b"]}");
     Ok(out)

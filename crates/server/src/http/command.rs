@@ -1,36 +1,60 @@
 //! Redis commands over HTTP, which give JSON access to hashes, lists and the other types.
 
+use std::collections::VecDeque;
+
 use firn_api::code::Code;
 use firn_api::http::{CommandArg, CommandBody};
+use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
 use firn_api::text;
 use firn_service::Core;
 use firn_service::error::{Error, Result};
 use firn_service::redis::value::Reply as RedisReply;
 use http::StatusCode;
+use http::request::Parts;
 
 use crate::http::body::Upload;
 use crate::http::query::Params;
+use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
 use crate::http::{Reply, RequestHandler, json_bytes};
 
 /// `POST /v1/command`: runs one command, or several as a transaction.
 pub(crate) async fn command(
     frontend: &RequestHandler,
     ns: &str,
-    query: Option<&str>,
+    parts: &Parts,
     body: &mut Upload,
 ) -> Result<Reply> {
-    Params::parse(query, &[])?;
-    let decode = |_: &Core, body: CommandBody| -> Result<(bool, Vec<Vec<Vec<u8>>>)> {
+    let params = Params::parse(parts.uri.query(), &[KEY_PARAMETER])?;
+    refuse_conditions(&parts.headers)?;
+    let key = idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?;
+    let decode = |_: &Core, body: CommandBody, json: &[u8]| -> Result<(bool, Vec<Vec<Vec<u8>>>)> {
         let (is_single, commands) = match body {
             CommandBody::One(words) => (true, vec![words]),
             CommandBody::Many(commands) => (false, commands),
         };
-        let words = |words: Vec<CommandArg>| words.into_iter().map(bytes_of).collect();
+        let mut numbers = VecDeque::new();
+        if commands
+            .iter()
+            .flatten()
+            .any(|word| matches!(word, CommandArg::Number(_)))
+        {
+            let collected = collect_numbers(&mut Json::new(json, Utf8::Refuse), &mut numbers);
+            collected.map_err(|e| Error::new(Code::InvalidJson, e.to_string()))?;
+        }
+        let words = |words: Vec<CommandArg>| {
+            words
+                .into_iter()
+                .map(|word| bytes_of(word, &mut numbers))
+                .collect()
+        };
         let commands = commands.into_iter().map(words).collect::<Result<_>>()?;
         Ok((is_single, commands))
     };
     let ((is_single, commands), _reservation) = frontend.any_json_body(body, decode).await?;
-    let replies = frontend.for_commands().command(ns, &commands).await?;
+    let replies = frontend
+        .for_commands()
+        .command_with(ns, &commands, key)
+        .await?;
     let render = move || {
         let mut out = Vec::new();
         if is_single {
@@ -47,10 +71,23 @@ pub(crate) async fn command(
     Ok(json_bytes(StatusCode::OK, out))
 }
 
-fn bytes_of(word: CommandArg) -> Result<Vec<u8>> {
+/// Collects the numbers in nested arrays as they are written, because parsing would round long ones.
+fn collect_numbers<'a>(
+    json: &mut Json<'a>,
+    numbers: &mut VecDeque<&'a [u8]>,
+) -> Result<(), SyntaxError> {
+    match json.kind()? {
+        Kind::Array => json.array(&mut |json| collect_numbers(json, numbers)),
+        Kind::Number => json.source().map(|text| numbers.push_back(text)),
+        _ => json.skip(),
+    }
+}
+
+/// `numbers` has the text of this word, if it is a number, and of all later numbers.
+fn bytes_of(word: CommandArg, numbers: &mut VecDeque<&[u8]>) -> Result<Vec<u8>> {
     match word {
         CommandArg::Text(text) => Ok(text.into_bytes()),
-        CommandArg::Number(number) => Ok(number.to_string().into_bytes()),
+        CommandArg::Number(_) => Ok(numbers.pop_front().unwrap_or_default().to_vec()),
         CommandArg::Bytes { b64 } => text::base64_decode(&b64)
             .map_err(|e| Error::new(Code::InvalidEncoding, format!("b64 is {e}"))),
     }

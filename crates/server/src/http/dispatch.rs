@@ -223,12 +223,12 @@ impl RequestHandler {
                 }
             }
             Target::Range { ns } if parts.method == Method::DELETE => {
-                range::delete(self, &namespace(ns)?, query).await
+                range::delete(self, &namespace(ns)?, parts).await
             }
             Target::Range { ns } => range::get(self, &namespace(ns)?, parts).await,
-            Target::Batch { ns } => batch::batch(self, &namespace(ns)?, query, body).await,
+            Target::Batch { ns } => batch::batch(self, &namespace(ns)?, parts, body).await,
             Target::Mget { ns } => batch::mget(self, &namespace(ns)?, query, body).await,
-            Target::Command { ns } => command::command(self, &namespace(ns)?, query, body).await,
+            Target::Command { ns } => command::command(self, &namespace(ns)?, parts, body).await,
             Target::Watch { ns } => {
                 running.set_long_lived();
                 let ns = ns.map(|ns| namespace(Some(ns))).transpose()?;

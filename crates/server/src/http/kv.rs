@@ -2,17 +2,20 @@
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{DOCUMENT_TYPE, KV_CONSISTENCY, KV_EXPIRES_AT};
+use firn_api::http::{KV_CONSISTENCY, KV_EXPIRES_AT};
 use firn_service::error::{Error, Result};
 use firn_service::expiry::checked_expiry;
-use firn_service::request::kv::{Condition, Write};
-use http::header::{ACCEPT, CONTENT_TYPE, ETAG, HeaderName, IF_MATCH, IF_NONE_MATCH};
+use firn_service::request::kv::{Condition, ValueType, Write, WriteOptions};
+use http::header::{
+    ACCEPT, CONTENT_TYPE, ETAG, HeaderName, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
+};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
 
 use crate::http::body::{ReplyBody, Upload, receive};
 use crate::http::problem::etag;
 use crate::http::query::Params;
+use crate::http::write_headers::{KEY_PARAMETER, idempotency_key};
 use crate::http::{Reply, RequestHandler, empty, key_of, written};
 
 /// `GET` and `HEAD`: hyper leaves the body of a `HEAD` reply out.
@@ -80,9 +83,15 @@ pub(crate) async fn put(
     parts: &Parts,
     body: &mut Upload,
 ) -> Result<Reply> {
-    let allowed_params = ["ttl", "expires_at", "durability", "key_enc", "type"];
+    let allowed_params = [
+        "ttl",
+        "expires_at",
+        "durability",
+        "key_enc",
+        "type",
+        KEY_PARAMETER,
+    ];
     let params = Params::parse(parts.uri.query(), &allowed_params)?;
-    let is_document = params.parsed("type", is_document_type)?.unwrap_or(false);
     let durability = params.durability(&frontend.service)?;
     let expiry = match (params.ttl()?, params.parsed("expires_at", unix_seconds)?) {
         (Some(_), Some(_)) => return Err(Error::invalid("ttl and expires_at exclude each other")),
@@ -91,6 +100,10 @@ pub(crate) async fn put(
         (None, None) => None,
     };
     let condition = condition(parts)?;
+    let options = WriteOptions {
+        value_type: value_type(&params, parts, condition)?,
+        idempotency_key: idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?,
+    };
     let key = key_of(raw, params.keys_are_base64()?)?;
     firn_service::limits::key(frontend.service.store().limits(), &key)?;
     let limit = frontend.service.store().limits().value_bytes;
@@ -112,11 +125,7 @@ pub(crate) async fn put(
         condition,
         durability,
     };
-    let done = if is_document {
-        frontend.service.write_document(ns, write).await?
-    } else {
-        frontend.service.write(ns, write).await?
-    };
+    let done = frontend.service.write_with(ns, write, options).await?;
     let created = condition == Some(Condition::Absent);
     let status = if created {
         StatusCode::CREATED
@@ -135,7 +144,7 @@ pub(crate) async fn delete(
     raw: &str,
     parts: &Parts,
 ) -> Result<Reply> {
-    let params = Params::parse(parts.uri.query(), &["durability", "key_enc"])?;
+    let params = Params::parse(parts.uri.query(), &["durability", "key_enc", KEY_PARAMETER])?;
     let durability = params.durability(&frontend.service)?;
     let condition = condition(parts)?;
     if condition == Some(Condition::Absent) {
@@ -149,7 +158,11 @@ pub(crate) async fn delete(
         condition,
         durability,
     };
-    let done = frontend.service.write(ns, write).await?;
+    let options = WriteOptions {
+        idempotency_key: idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?,
+        ..WriteOptions::default()
+    };
+    let done = frontend.service.write_with(ns, write, options).await?;
     Ok(written(
         empty(StatusCode::NO_CONTENT),
         done.version,
@@ -181,15 +194,23 @@ fn is_refusal(parameter: &str) -> bool {
     weight.is_some_and(|(_, weight)| weight.trim().parse() == Ok(0.0))
 }
 
-/// Parses the type of a value that is written.
-fn is_document_type(text: &str) -> std::result::Result<bool, String> {
-    match text {
-        "json" | DOCUMENT_TYPE => Ok(true),
-        "string" => Ok(false),
-        _ => Err(format!(
-            "{text:?} is not a type that PUT can write: use string or json"
-        )),
+/// How a `PUT` stores its value. One that returns the `ETag` and the `Content-Type` of a document keeps it a document.
+fn value_type(
+    params: &Params<'_>,
+    parts: &Parts,
+    condition: Option<Condition>,
+) -> Result<ValueType> {
+    if let Some(name) = params.text("type")? {
+        return ValueType::parse(name);
     }
+    if matches!(condition, Some(Condition::Exists | Condition::Version(_)))
+        && let Some(Ok(content_type)) = parts.headers.get(CONTENT_TYPE).map(HeaderValue::to_str)
+        && let Some(media_type) = content_type.split(';').next()
+        && media_type.trim().eq_ignore_ascii_case("application/json")
+    {
+        return Ok(ValueType::Unchanged);
+    }
+    Ok(ValueType::String)
 }
 
 /// Parses Unix seconds with up to three decimals into milliseconds.
@@ -272,6 +293,9 @@ fn tags(parts: &Parts, name: HeaderName) -> Result<Option<Vec<Tag>>> {
 /// The condition of a write.
 fn condition(parts: &Parts) -> Result<Option<Condition>> {
     match (tags(parts, IF_MATCH)?, tags(parts, IF_NONE_MATCH)?) {
+        (None, _) if parts.headers.contains_key(IF_UNMODIFIED_SINCE) => Err(Error::invalid(
+            "keys have no modification time, so If-Unmodified-Since cannot guard a write; use If-Match with the ETag",
+        )),
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(Error::invalid(
             "If-Match and If-None-Match exclude each other",

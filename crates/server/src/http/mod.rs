@@ -8,6 +8,7 @@
 
 mod admin;
 mod batch;
+mod batch_body;
 pub mod body;
 mod caller;
 mod cluster;
@@ -30,6 +31,7 @@ mod routing;
 mod shards;
 mod users;
 mod watch;
+pub(crate) mod write_headers;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -185,15 +187,15 @@ impl RequestHandler {
         body: &mut Upload,
         handle: impl FnOnce(&Core, T) -> Result<U> + Send + 'static,
     ) -> Result<(U, Received)> {
-        let handle = |core: &Core, object: Object<T>| handle(core, object.0);
+        let handle = |core: &Core, object: Object<T>, _: &[u8]| handle(core, object.0);
         self.any_json_body(body, handle).await
     }
 
-    /// Like `json_body`, for any JSON value.
+    /// Like `json_body`, for any JSON value. `handle` also gets its text.
     async fn any_json_body<T: DeserializeOwned, U: Send + 'static>(
         &self,
         body: &mut Upload,
-        handle: impl FnOnce(&Core, T) -> Result<U> + Send + 'static,
+        handle: impl FnOnce(&Core, T, &[u8]) -> Result<U> + Send + 'static,
     ) -> Result<(U, Received)> {
         let limit = self.service.store().limits().body_bytes;
         let code = Code::BodyTooLarge;
@@ -212,7 +214,7 @@ impl RequestHandler {
                 };
                 Error::new(Code::InvalidJson, detail)
             })?;
-            handle(core, parsed)
+            handle(core, parsed, json)
         };
         let parse_result = self.service.inline_or_blocking(len, parse).await;
         Ok((parse_result?, received))

@@ -9,7 +9,7 @@ use firn_api::code::Code;
 use firn_api::{duration, size, text};
 use firn_engine::Durability;
 use firn_service::error::{Error, Result};
-use firn_service::range::Range;
+use firn_service::range::{Range, end_after};
 use firn_service::{Consistency, Core};
 
 /// The parameters of a request.
@@ -162,7 +162,7 @@ impl<'a> Params<'a> {
         Ok(requested?.unwrap_or(false))
     }
 
-    /// `start`, `end` and `prefix`.
+    /// `start`, `end`, `include_end` and `prefix`.
     pub(crate) fn range(&self) -> Result<Range> {
         let base64 = self.keys_are_base64()?;
         let bound = |name: &str| -> Result<Option<Vec<u8>>> {
@@ -178,7 +178,11 @@ impl<'a> Params<'a> {
                 .map(Some)
                 .map_err(|e| Error::new(Code::InvalidEncoding, format!("{name} is {e}")))
         };
-        Ok(Range::new(bound("start")?, bound("end")?, bound("prefix")?))
+        let mut end = bound("end")?;
+        if self.flag("include_end")? {
+            end = end.as_deref().and_then(end_after);
+        }
+        Ok(Range::new(bound("start")?, end, bound("prefix")?))
     }
 }
 

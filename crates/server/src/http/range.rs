@@ -9,6 +9,7 @@ use http::{HeaderValue, Method, StatusCode};
 
 use crate::http::body::{JsonSink, ReplyBody, push_count};
 use crate::http::query::Params;
+use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
 use crate::http::{Reply, RequestHandler, empty, json_bytes, kv, written};
 
 /// `GET`: a page; with `Accept: application/x-ndjson` a stream that ends with a trailer line.
@@ -90,13 +91,20 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
 }
 
 /// `DELETE`: deletes the whole range atomically.
-pub(crate) async fn delete(
-    frontend: &RequestHandler,
-    ns: &str,
-    query: Option<&str>,
-) -> Result<Reply> {
-    let allowed_params = ["start", "end", "prefix", "all", "durability", "key_enc"];
-    let params = Params::parse(query, &allowed_params)?;
+pub(crate) async fn delete(frontend: &RequestHandler, ns: &str, parts: &Parts) -> Result<Reply> {
+    let allowed_params = [
+        "start",
+        "end",
+        "include_end",
+        "prefix",
+        "all",
+        "durability",
+        "key_enc",
+        KEY_PARAMETER,
+    ];
+    let params = Params::parse(parts.uri.query(), &allowed_params)?;
+    refuse_conditions(&parts.headers)?;
+    let key = idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?;
     let durability = params.durability(&frontend.service)?;
     let bounded = ["start", "end", "prefix"]
         .iter()
@@ -106,12 +114,10 @@ pub(crate) async fn delete(
         return Err(Error::invalid(detail));
     }
     let range = params.range()?;
-    if range.is_empty() {
-        return Err(Error::invalid(
-            "the start of the range is not before its end",
-        ));
-    }
-    let done = frontend.service.delete_range(ns, range, durability).await?;
+    let done = frontend
+        .service
+        .delete_range(ns, range, durability, key)
+        .await?;
     let version = done.versions.first().copied().flatten().unwrap_or_default();
     Ok(written(
         empty(StatusCode::NO_CONTENT),

@@ -11,6 +11,7 @@
 
 mod backup;
 mod expiry;
+mod key_value;
 mod monitoring;
 mod redis;
 mod replication;

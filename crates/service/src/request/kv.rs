@@ -6,9 +6,12 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::http::DOCUMENT_TYPE;
 use firn_engine::key::SeqNo;
-use firn_engine::{Condition as EngineCondition, Db, Durability, Entry, Namespace};
+use firn_engine::{Db, Durability, Entry, Namespace};
+pub use firn_redis::kv_batch::Condition;
+use firn_redis::kv_batch::{Action, Op};
 use firn_redis::kv_view::collections::{require_content, wrong_type};
-use firn_redis::kv_view::content::{Content, content_of, get_content};
+pub use firn_redis::kv_view::content::Content;
+use firn_redis::kv_view::content::{content_of, get_content};
 use firn_redis::wire::chunk::KeyValue;
 use firn_store::access::Right;
 use firn_store::backend::Consistency;
@@ -16,31 +19,60 @@ use firn_store::backend::batch::{Batch, OPERATION_BYTES};
 use firn_store::backend::cold::{Depth, read_overlapped, try_read};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
+use firn_store::idempotency::IdempotencyKey;
 use firn_store::limits;
 use firn_store::limits::check_reply_bytes;
 use firn_store::store::overdue::{FirstDeadline, MAX_EXPIRY_WAIT};
 
 use crate::service::{Core, Service};
 
-/// A precondition of a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Condition {
-    /// The key does not exist.
-    Absent,
-    /// The key exists.
-    Exists,
-    /// The key has this version.
-    Version(u64),
+/// How a put stores its value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ValueType {
+    /// As it is.
+    #[default]
+    String,
+    /// As a JSON document.
+    Document,
+    /// As a document if it replaces one, and otherwise as a string.
+    Unchanged,
 }
 
-impl Condition {
-    pub(crate) fn to_engine(self) -> EngineCondition {
-        match self {
-            Self::Absent => EngineCondition::Absent,
-            Self::Exists => EngineCondition::Exists,
-            Self::Version(version) => EngineCondition::VersionEquals(SeqNo(version)),
+impl ValueType {
+    /// Parses the name that a request gives.
+    ///
+    /// # Errors
+    /// It is not a type that a put can write.
+    pub fn parse(name: &str) -> Result<Self> {
+        match name {
+            "json" | DOCUMENT_TYPE => Ok(Self::Document),
+            "string" => Ok(Self::String),
+            _ => Err(Error::invalid(format!(
+                "type: {name:?} is not a type that a put can write: use string or json"
+            ))),
         }
     }
+
+    /// The action that writes a value of this type.
+    pub fn put(self, value: Bytes, expiry: Option<Expiry>) -> Action {
+        if self == Self::String {
+            return Action::Put { value, expiry };
+        }
+        Action::PutDocument {
+            value,
+            expiry,
+            only_over_document: self == Self::Unchanged,
+        }
+    }
+}
+
+/// What only some writes of one key have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteOptions {
+    /// How a put stores its value.
+    pub value_type: ValueType,
+    /// Makes the write safe to repeat.
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// A write of one key.
@@ -132,7 +164,7 @@ impl Service {
         namespace: &str,
         keys: Vec<Vec<u8>>,
         consistency: Consistency,
-    ) -> Result<Vec<(Vec<u8>, Option<Entry>)>> {
+    ) -> Result<Vec<(Vec<u8>, Option<Content>)>> {
         let code = Code::LimitExceeded;
         let max = self.store().limits().mget_keys;
         limits::within(code, "limits.mget_keys", max, keys.len() as u64)?;
@@ -164,7 +196,7 @@ impl Service {
                 .read_keys_over_shards(namespace, keys, consistency)
                 .await?;
             let entries = found.into_iter().enumerate().map(|(index, found)| {
-                let entry = found.map(string_entry).transpose();
+                let entry = found.map(fetched_content).transpose();
                 entry.map_err(|error| error.at(index))
             });
             entries.collect::<Result<_>>()?
@@ -173,31 +205,6 @@ impl Service {
             .into_iter()
             .zip(entries)
             .collect())
-    }
-
-    /// Whether each key exists, with a value of any type. Checks no permission.
-    pub(super) async fn keys_exist(&self, namespace: &str, keys: &[Bytes]) -> Result<Vec<bool>> {
-        let consistency = Consistency::Linearizable;
-        if !self.store().is_sharded() {
-            let is_point_read = keys.len() == 1;
-            let keys: Arc<[Bytes]> = keys.into();
-            let work = move |_: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
-                let exists = |key: &Bytes| {
-                    let found = db.get_entry(ns, key)?;
-                    first.record(found.as_ref().and_then(|entry| entry.expires_at_ms));
-                    Ok(found.is_some())
-                };
-                keys.iter().map(exists).collect()
-            };
-            let read = self.read_consistently(namespace, consistency, is_point_read, work);
-            let found = read.await;
-            if !self.store().is_sharded() {
-                return found;
-            }
-        }
-        let scanner = &self.shards().scanner;
-        let read = scanner.read_metadata_over_shards(namespace, keys.to_vec(), consistency);
-        Ok(Box::pin(read).await?.iter().map(Option::is_some).collect())
     }
 
     /// Runs `work` on a state that satisfies `consistency`. `inline` marks a point read, which is first tried on this
@@ -259,6 +266,23 @@ impl Service {
     /// Permission denied, limit exceeded, condition failed, namespace not found, or a write failure such as overload, a
     /// full disk or a poisoned log.
     pub async fn write(&self, namespace: &str, write: Write) -> Result<Written> {
+        self.write_with(namespace, write, WriteOptions::default())
+            .await
+    }
+
+    /// Like [`Service::write`], with options.
+    ///
+    /// # Errors
+    /// As [`Service::write`]; a document is not valid JSON; a cluster has not been upgraded.
+    pub async fn write_with(
+        &self,
+        namespace: &str,
+        write: Write,
+        options: WriteOptions,
+    ) -> Result<Written> {
+        if options != WriteOptions::default() || self.redis().notify_flags() != 0 {
+            return self.write_as_batch(namespace, write, options).await;
+        }
         limits::key(self.store().limits(), &write.key)?;
         limits::value(
             self.store().limits(),
@@ -272,56 +296,72 @@ impl Service {
         if write.value.is_some() {
             self.redis().require_room()?;
         }
-        if self.redis().notify_flags() != 0 {
-            return self.write_and_notify(namespace, write).await;
-        }
         let bytes = write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
         let has_condition = write.condition.is_some();
         let durability = self.store().effective_durability(write.durability);
-        let commit = self
-            .commit(bytes, has_condition, durability, move || {
-                let mut batch = Batch::with_capacity(bytes + OPERATION_BYTES);
-                if let Some(condition) = write.condition {
-                    batch.require(&scoped, &write.key, condition.to_engine())?;
-                }
-                match &write.value {
-                    Some(value) => batch.put(&scoped, &write.key, value, write.expiry)?,
-                    None => batch.delete(&scoped, &write.key)?,
-                }
-                Ok(batch)
-            })
-            .await
-            // The request has a single operation, so the error needs no index.
-            .map_err(|error| {
-                let detail = match (error.code, error.version) {
-                    (Code::ConditionFailed, Some(version)) => {
-                        format!("the key has version {version}")
-                    }
-                    (Code::ConditionFailed, None) => "the key does not exist".into(),
-                    _ => error.detail,
-                };
-                Error {
-                    index: None,
-                    detail,
-                    ..error
-                }
-            })?;
+        // It frees the value, of which the batch has a copy.
+        let build = move || {
+            let mut batch = Batch::with_capacity(bytes + OPERATION_BYTES);
+            if let Some(condition) = write.condition {
+                batch.require(&scoped, &write.key, condition.to_engine())?;
+            }
+            match &write.value {
+                Some(value) => batch.put(&scoped, &write.key, value, write.expiry)?,
+                None => batch.delete(&scoped, &write.key)?,
+            }
+            Ok(batch)
+        };
+        let batch = self.store().inline_or_blocking(bytes, build).await?;
+        match self.commit(batch, has_condition, durability).await {
+            Ok(versions) => Ok(Written {
+                // One key is in one shard, so its version is known.
+                version: versions.of(0).unwrap_or_default(),
+                durability,
+            }),
+            Err(error) if error.code == Code::ConditionFailed => {
+                Err(Condition::failure(error.version))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn write_as_batch(
+        &self,
+        namespace: &str,
+        write: Write,
+        options: WriteOptions,
+    ) -> Result<Written> {
+        let action = match write.value {
+            Some(value) => options.value_type.put(value, write.expiry),
+            None => Action::Delete,
+        };
+        let op = Op {
+            namespace: None,
+            key: write.key,
+            action,
+            condition: write.condition,
+        };
+        let done = self
+            .apply_one(namespace, op, write.durability, options.idempotency_key)
+            .await?;
         Ok(Written {
-            // One key is in one shard, so its version is known.
-            version: commit.of(0).unwrap_or_default(),
-            durability,
+            version: done.versions[0].unwrap_or_default(),
+            durability: done.durability,
         })
     }
 }
 
 /// Like [`require_content`], for a key that was read over shards.
-fn string_entry(found: KeyValue) -> Result<Entry> {
+fn fetched_content(found: KeyValue) -> Result<Content> {
     match found.kind {
         Some(kind) if kind != DOCUMENT_TYPE => Err(wrong_type(&kind)),
-        _ => Ok(Entry {
-            value: found.value.into(),
-            version: SeqNo(found.version),
-            expires_at_ms: found.expires_at_ms,
+        kind => Ok(Content {
+            entry: Entry {
+                value: found.value.into(),
+                version: SeqNo(found.version),
+                expires_at_ms: found.expires_at_ms,
+            },
+            is_document: kind.is_some(),
         }),
     }
 }
@@ -352,7 +392,7 @@ impl Core {
         namespace: &Namespace,
         keys: &[Vec<u8>],
         first: &FirstDeadline,
-    ) -> Result<Vec<Option<Entry>>> {
+    ) -> Result<Vec<Option<Content>>> {
         let snapshot = db.snapshot();
         let mut bytes = 0;
         let mut found = Vec::with_capacity(keys.len());
@@ -360,10 +400,11 @@ impl Core {
             let content = get_content(db, &snapshot, namespace, key)?;
             first.record(content.as_ref().and_then(|found| found.entry.expires_at_ms));
             require_content(content.as_ref()).map_err(|e| e.at(found.len()))?;
-            let entry = content.map(|content| content.entry);
-            bytes += entry.as_ref().map_or(0, |e| key.len() + e.value.len()) as u64;
+            bytes += content
+                .as_ref()
+                .map_or(0, |it| key.len() + it.entry.value.len()) as u64;
             check_reply_bytes(self.store().limits(), bytes)?;
-            found.push(entry);
+            found.push(content);
         }
         Ok(found)
     }

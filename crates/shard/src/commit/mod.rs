@@ -18,7 +18,7 @@ pub(crate) mod resolve;
 pub(crate) mod step;
 pub mod tickets;
 pub mod two_phase;
-pub(crate) mod write;
+pub mod write;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

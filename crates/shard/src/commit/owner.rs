@@ -7,7 +7,7 @@ use bytes::Bytes;
 use firn_engine::{Change, Namespace, ReadSet, ScanOptions, SeqNo};
 use firn_redis::storage::unfinished::Registration;
 use firn_redis::wire::chunk::{Chunk, Demand};
-use firn_replica::shard::{Blocker, ShardView, Span};
+use firn_replica::shard::{Blocker, ShardView, Span, results};
 use firn_replica::tasks;
 use firn_replica::wire_struct;
 use firn_store::backend::cold::{Depth, read_overlapped};
@@ -80,6 +80,12 @@ impl Serve for EntriesCall {
     type Server = Committer;
 
     async fn serve(self, committer: &Arc<Committer>) -> Result<Self::Reply> {
+        if self.namespace == results::NAMESPACE {
+            committer
+                .store
+                .ensure_system_namespace(results::NAMESPACE)
+                .await?;
+        }
         if let Some((ticket, lease_ms)) = self.ticket {
             let lease = Duration::from_millis(lease_ms);
             let id = namespace_in(&committer.members.shard_view()?, &self.namespace)?.id();

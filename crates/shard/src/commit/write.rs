@@ -12,7 +12,7 @@ use firn_replica::Outcome;
 use firn_replica::planted::{
     Bug, {self},
 };
-use firn_replica::shard::{Blocker, ShardId};
+use firn_replica::shard::{Blocker, ShardId, results};
 use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
 use firn_store::backend::batch::Batch;
@@ -20,6 +20,7 @@ use firn_store::backend::commit_of;
 use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
 use firn_store::dedup::RequestId;
 use firn_store::error::{Error, Result, unacknowledged};
+use firn_store::idempotency::{StoredResult, WrittenVersions};
 use firn_store::store::write::Versions;
 use firn_store::waiting::as_write;
 use tokio::time::sleep;
@@ -172,9 +173,51 @@ impl Committer {
         };
         let committed = tasks::spawn(async move {
             let commits = committer.commit_shares(&shares, this_try).await?;
-            Ok(versions_of(operations, &shares, &commits))
+            let versions = versions_of(operations, &shares, &commits);
+            committer.complete_results(&shares, &versions).await;
+            Ok(versions)
         });
         committed.await.map_err(|_| unacknowledged(None))?
+    }
+
+    /// Adds the versions of other shards to the results that a commit has stored. If that fails, a repeat of the
+    /// request still learns that it was applied.
+    pub fn complete_results<'a>(
+        self: &'a Arc<Self>,
+        shares: &'a BTreeMap<ShardId, Share>,
+        versions: &'a Versions,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if shares.len() == 1 {
+                return;
+            }
+            for share in shares.values() {
+                if !share.incomplete_results.is_empty()
+                    && let Err(error) = self.rewrite_results(share, versions).await
+                {
+                    tracing::debug!("cannot add versions to a stored result: {error}");
+                }
+            }
+        })
+    }
+
+    async fn rewrite_results(self: &Arc<Self>, share: &Share, versions: &Versions) -> Result<()> {
+        let rows = self
+            .store
+            .ensure_system_namespace(results::NAMESPACE)
+            .await?;
+        let expiry = StoredResult::expiry(self.store.time_ms());
+        let mut batch = Batch::default();
+        for incomplete in &share.incomplete_results {
+            let reported = incomplete.reported.iter();
+            let known: Vec<_> = reported.map(|index| versions.of((*index)?)).collect();
+            let result = StoredResult {
+                versions: WrittenVersions::exactly(&known),
+                ..incomplete.result.clone()
+            };
+            batch.put(&rows, &incomplete.row_key, &result.encode(), Some(expiry))?;
+        }
+        self.write_to_shards(batch).await.map(drop)
     }
 
     /// Writes a batch in this shard, and waits for the locks on its keys until the monotonic time `deadline`.
@@ -213,7 +256,7 @@ impl Committer {
 }
 
 /// The version of each operation of a split batch. A range delete has that of its part in the lowest shard.
-fn versions_of(count: usize, shares: &BTreeMap<ShardId, Share>, commits: &Commits) -> Versions {
+pub fn versions_of(count: usize, shares: &BTreeMap<ShardId, Share>, commits: &Commits) -> Versions {
     let mut versions = vec![None; count];
     for (shard, commit) in commits {
         for (version, &index) in (commit.first.0..).zip(&shares[shard].operations) {

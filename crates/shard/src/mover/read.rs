@@ -1,8 +1,8 @@
 //! Chooses the bounds of a piece, and reads its keys and subkeys as batches for the target. All of it blocks.
 //!
-//! A batch has the engine's format, with the namespace IDs [`KEYS`] and [`SUBKEYS`]. Expiry times are absolute, in
-//! the target's time. A collection keeps the key under which its subkeys are stored, so they keep their lengths, and
-//! only its ID changes. A paged collection is small, and travels inline.
+//! A batch has the engine's format, with the namespace IDs [`KEYS`], [`SUBKEYS`] and [`RESULTS`]. Expiry times are
+//! absolute, in the target's time. A collection keeps the key under which its subkeys are stored, so they keep their
+//! lengths, and only its ID changes. A paged collection is small, and travels inline.
 //! The TTL index is ordered by time, so a hash's entries are not copied but derived from its fields.
 
 use std::ops::Bound;
@@ -11,16 +11,17 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::text::percent_encode;
 use firn_engine::key::NamespaceId;
-use firn_engine::{Db, Namespace, Scan, ScanOptions, SeqNo, Snapshot, WriteBatch};
+use firn_engine::{Db, Namespace, Scan, ScanOptions, SeqNo, Snapshot, WriteBatch, formats};
 use firn_redis::commands::hash::{expiry_of, with_expiry};
 use firn_redis::storage::{Collection, Elements, hash, read_prefix, transfer, ttl_index};
 use firn_replica::planted::{
     Bug, {self},
 };
-use firn_replica::shard::{ShardView, Span};
+use firn_replica::shard::{ShardView, Span, results};
 use firn_store::Store;
 use firn_store::backend::{find_namespace, read_error};
 use firn_store::error::{Error, Result};
+use firn_store::idempotency::{StoredResult, WrittenVersions};
 use firn_store::store::system::subkey_namespace_name;
 
 use crate::catalog::jobs::MoveProgress;
@@ -29,6 +30,8 @@ use crate::catalog::jobs::MoveProgress;
 pub(super) const KEYS: NamespaceId = NamespaceId(1);
 /// Stands for the namespace of its subkeys.
 pub(super) const SUBKEYS: NamespaceId = NamespaceId(2);
+/// Stands for the namespace of [results]. From format version 9.
+pub(super) const RESULTS: NamespaceId = NamespaceId(3);
 
 /// The size of a key with its value and its subkeys.
 pub(crate) struct KeySize {
@@ -97,6 +100,41 @@ impl Source {
     pub(crate) fn scan_keys(&self, span: &Span) -> Result<Scan> {
         let scan = self.snapshot.scan(&self.keys, span.scan_options());
         scan.map_err(read_error)
+    }
+
+    /// Scans the results whose positions are in `span`, if the store has any.
+    fn scan_results(&self, span: &Span) -> Result<Option<Scan>> {
+        // A cluster may have some from its time as a single server, and shards that do not know them.
+        if self.db.format_level() < formats::RECEIPTS {
+            return Ok(None);
+        }
+        let Some(rows) = find_namespace(&self.db, results::NAMESPACE)? else {
+            return Ok(None);
+        };
+        let options = results::rows_within(self.keys.name(), span).scan_options();
+        self.snapshot
+            .scan(&rows, options)
+            .map(Some)
+            .map_err(read_error)
+    }
+
+    /// Shortens a piece to have about `bytes` of results. A busy key has many.
+    pub(super) fn limit_results(&self, mut piece: NextPiece, bytes: u64) -> Result<NextPiece> {
+        let Some(mut rows) = self.scan_results(&piece.span)? else {
+            return Ok(piece);
+        };
+        let mut total = 0;
+        while rows.next().map_err(read_error)? {
+            if total > bytes
+                && let Some((_, position)) = results::position_of(rows.key())
+            {
+                piece.span.end = Some(position.to_vec());
+                piece.large_key.take_if(|key| !piece.span.contains(key));
+                break;
+            }
+            total += size_at(&rows);
+        }
+        Ok(piece)
     }
 
     /// The namespace of the subkeys, which exists if there is an external collection at `key`.
@@ -296,6 +334,8 @@ pub(super) struct PieceReader {
     /// How far the target's time is ahead of this shard's.
     shift_ms: i64,
     keys: Option<Scan>,
+    /// Set once the keys have been read.
+    results: Option<Scan>,
     open: Option<OpenCollection>,
     sealed: Option<Sealed>,
     /// The TTL index entries that follow the metadata of the sealed collection.
@@ -314,6 +354,7 @@ impl PieceReader {
             span,
             shift_ms,
             keys: None,
+            results: None,
             open: None,
             sealed,
             index: Vec::new(),
@@ -335,10 +376,13 @@ impl PieceReader {
                 self.add_subkey()?;
             } else if let Some((subkey, value)) = self.index.pop() {
                 self.batch.put(SUBKEYS, &subkey, &value)?;
+            } else if self.results.is_some() {
+                self.add_result()?;
             } else if keys.next().map_err(read_error)? {
                 self.add_key(store, &keys)?;
             } else {
-                self.is_at_end = true;
+                self.results = self.source.scan_results(&self.span)?;
+                self.is_at_end = self.results.is_none();
             }
         }
         self.keys = Some(keys);
@@ -402,6 +446,25 @@ impl PieceReader {
             subkeys,
             bytes: 0,
         });
+        Ok(())
+    }
+
+    fn add_result(&mut self) -> Result<()> {
+        let Some(rows) = &mut self.results else {
+            return Ok(());
+        };
+        if !rows.next().map_err(read_error)? {
+            self.is_at_end = true;
+            return Ok(());
+        }
+        self.read.bytes += size_at(rows);
+        // The row gets another version in the target.
+        let mut result = StoredResult::decode(rows.value())?;
+        result.versions = WrittenVersions::exactly(&result.versions.resolve(rows.version().0));
+        let at_ms = rows.expires_at_ms().unwrap_or_default();
+        let at_ms = at_ms.saturating_add_signed(self.shift_ms);
+        self.batch
+            .put_expiring(RESULTS, rows.key(), &result.encode(), at_ms)?;
         Ok(())
     }
 

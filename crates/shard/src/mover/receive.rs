@@ -10,7 +10,7 @@ use firn_engine::{SeqNo, WriteBatch};
 use firn_io::fs::Space;
 use firn_redis::search::has_backlog;
 use firn_replica::shard::operations::append;
-use firn_replica::shard::{Causes, Piece, Step};
+use firn_replica::shard::{Causes, Piece, Step, results};
 use firn_replica::{Outcome, wire_struct};
 use firn_store::backend::batch::Batch;
 use firn_store::error::{Error, Result};
@@ -18,7 +18,7 @@ use firn_store::store::system::subkey_namespace_name;
 
 use crate::catalog::jobs::NamespaceRef;
 use crate::mover::Mover;
-use crate::mover::read::{KEYS, SUBKEYS};
+use crate::mover::read::{KEYS, RESULTS, SUBKEYS};
 use crate::mover::state::MoveGate;
 use crate::rpc::message::{Serve, call, kind};
 
@@ -131,12 +131,22 @@ impl Serve for PieceCall {
     }
 }
 
-/// Gives a batch of a piece the namespace IDs of this shard. `None` if it has subkeys but `subkeys` is not set.
-fn translate(
-    sent: &[u8],
+/// The namespaces of this shard that a piece writes to. `None` for one that does not exist yet.
+#[derive(Clone, Copy)]
+struct LocalIds {
     keys: NamespaceId,
     subkeys: Option<NamespaceId>,
-) -> Result<Option<Batch>> {
+    results: Option<NamespaceId>,
+}
+
+enum Translated {
+    Batch(Batch),
+    NeedsSubkeys,
+    NeedsResults,
+}
+
+/// Gives a batch of a piece the namespace IDs of this shard.
+fn translate(sent: &[u8], ids: LocalIds) -> Result<Translated> {
     let malformed = || Error::invalid("another shard sent a malformed piece");
     let mut batch = WriteBatch::with_capacity(sent.len());
     for operation in BatchReader::new(sent)
@@ -144,10 +154,11 @@ fn translate(
         .operations()
     {
         let operation = operation.map_err(|_| malformed())?;
-        let namespace = match (operation.namespace, subkeys) {
-            (KEYS, _) => keys,
-            (SUBKEYS, Some(subkeys)) => subkeys,
-            (SUBKEYS, None) => return Ok(None),
+        let namespace = match (operation.namespace, ids.subkeys, ids.results) {
+            (KEYS, ..) => ids.keys,
+            (SUBKEYS, Some(id), _) | (RESULTS, _, Some(id)) => id,
+            (SUBKEYS, ..) => return Ok(Translated::NeedsSubkeys),
+            (RESULTS, ..) => return Ok(Translated::NeedsResults),
             _ => return Err(malformed()),
         };
         let local = Operation {
@@ -156,7 +167,7 @@ fn translate(
         };
         append(&mut batch, local, None)?;
     }
-    Ok(Some(Batch(batch)))
+    Ok(Translated::Batch(Batch(batch)))
 }
 
 fn is_full(space: Space, data_bytes: u64) -> bool {
@@ -186,20 +197,29 @@ impl Mover {
         }
     }
 
-    /// Translates a batch of a piece, and creates the namespace of subkeys if it needs one.
+    /// Translates a batch of a piece, and creates the system namespaces that it needs.
     async fn local_batch(&self, sent: Bytes, keys: NamespaceId) -> Result<Batch> {
-        let name = subkey_namespace_name(keys.0);
-        let mut subkeys = self.store.system_namespace(&name)?;
+        let subkeys = subkey_namespace_name(keys.0);
+        let id_of = |name| -> Result<_> {
+            let found = self.store.system_namespace(name)?;
+            Ok(found.map(|found| found.namespace.id()))
+        };
         loop {
             let bytes = sent.clone();
-            let id = subkeys.map(|found| found.namespace.id());
+            let ids = LocalIds {
+                keys,
+                subkeys: id_of(&subkeys)?,
+                results: id_of(results::NAMESPACE)?,
+            };
             let translated = self
                 .store
-                .inline_or_blocking(sent.len(), move || translate(&bytes, keys, id));
-            match translated.await? {
-                Some(batch) => return Ok(batch),
-                None => subkeys = Some(self.store.ensure_system_namespace(&name).await?),
-            }
+                .inline_or_blocking(sent.len(), move || translate(&bytes, ids));
+            let missing = match translated.await? {
+                Translated::Batch(batch) => return Ok(batch),
+                Translated::NeedsSubkeys => &subkeys,
+                Translated::NeedsResults => results::NAMESPACE,
+            };
+            self.store.ensure_system_namespace(missing).await?;
         }
     }
 }

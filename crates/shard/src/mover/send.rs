@@ -371,7 +371,10 @@ impl Sender {
         let bytes = self.state(|sending| sending.piece_bytes);
         let bytes = bytes.min(self.largest_step());
         let staged = self.large.staged_key().map(<[u8]>::to_vec);
-        let choose = move || source.first_piece(&rest, bytes, staged.as_deref());
+        let choose = move || {
+            let piece = source.first_piece(&rest, bytes, staged.as_deref())?;
+            source.limit_results(piece, bytes)
+        };
         mover.store.blocking(choose).await
     }
 

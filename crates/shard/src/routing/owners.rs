@@ -9,7 +9,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::Namespace;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{NamespaceKind, ShardId, ShardState, ShardView, Span, SpanMap};
+use firn_replica::shard::{NamespaceKind, ShardId, ShardState, ShardView, Span, SpanMap, results};
 use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
 use firn_replica::{NodeId, wire_struct};
@@ -147,7 +147,7 @@ pub(crate) fn namespace_in(view: &ShardView, name: &str) -> Result<Namespace> {
 }
 
 impl Router {
-    /// The presumed owner of a key of a user's namespace.
+    /// The presumed owner of a key of a user's namespace, or of a row of [results].
     ///
     /// # Errors
     /// `wrong_shard` if none is known.
@@ -162,8 +162,12 @@ impl Router {
             return Ok(state.identity.shard);
         }
         self.members.require_membership()?;
+        let (name, position) = match namespace.name() {
+            results::NAMESPACE => results::position_of(key).ok_or_else(Error::wrong_shard)?,
+            name => (name, key),
+        };
         let routes = self.routes.read();
-        let owner = routes.of(namespace.name()).and_then(|map| map.get(key));
+        let owner = routes.of(name).and_then(|map| map.get(position));
         owner.ok_or_else(Error::wrong_shard)
     }
 

@@ -11,11 +11,12 @@ use firn_engine::{Condition, Namespace, SeqNo, WriteBatch};
 use firn_io::codec::get_u64;
 use firn_replica::shard::operations::{append, deleted_span};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{NamespaceKind, ShardId};
+use firn_replica::shard::{NamespaceKind, ShardId, results};
 use firn_replica::wire_struct;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
 use firn_store::backend::write::check_condition_count;
 use firn_store::error::{Error, Result};
+use firn_store::idempotency::{StoredResult, WrittenVersions};
 use firn_store::store::system::subkey_namespace_name;
 
 use crate::routing::Router;
@@ -183,9 +184,52 @@ pub struct Share {
     pub part: Part,
     conditions: Vec<u32>,
     pub(crate) operations: Vec<usize>,
+    /// The results in the part that report versions. They lack those that other shards assign.
+    pub(crate) incomplete_results: Vec<IncompleteResult>,
+}
+
+/// The result of an idempotent request over several shards.
+#[derive(Debug)]
+pub(crate) struct IncompleteResult {
+    pub(crate) row_key: Bytes,
+    pub(crate) result: StoredResult,
+    /// The indexes in the whole batch of the writes whose versions it reports.
+    pub(crate) reported: Vec<Option<u64>>,
 }
 
 impl Share {
+    /// Makes the result that was added last count its versions within this part.
+    fn rebase_last_result(&mut self) -> Result<()> {
+        let (Some(row), Some((&row_index, earlier))) = (
+            self.part.operations.last_mut(),
+            self.operations.split_last(),
+        ) else {
+            return Ok(());
+        };
+        let (expiry, value) = row.value.split_at_checked(EXPIRY_BYTES).unwrap_or_default();
+        let mut result = StoredResult::decode(value)?;
+        if matches!(result.versions, WrittenVersions::Exactly { .. }) {
+            return Ok(());
+        }
+        let reported = result.versions.resolve(row_index as u64);
+        let index_in_part = |index: &Option<u64>| {
+            let index = (*index)? as usize;
+            let first = earlier.partition_point(|&other| other < index);
+            (earlier.get(first) == Some(&index)).then_some(first)
+        };
+        let in_part: Vec<_> = reported.iter().map(index_in_part).collect();
+        result.versions = WrittenVersions::before(earlier.len(), &in_part);
+        row.value = [expiry, &result.encode()].concat().into();
+        if reported.iter().any(Option::is_some) {
+            self.incomplete_results.push(IncompleteResult {
+                row_key: row.key.clone(),
+                result,
+                reported,
+            });
+        }
+        Ok(())
+    }
+
     /// Makes an error of this part refer to the whole batch.
     pub(crate) fn explain(&self, error: Error) -> Error {
         let in_batch = |index: u32| self.conditions.get(index as usize).copied();
@@ -214,7 +258,9 @@ impl Router {
         let state = self.members.shard_state()?;
         self.split_by(batch, |namespace, key, _| {
             let shard = match state.kind_of(namespace.id()) {
-                NamespaceKind::User => self.owner_of(&state, namespace, key)?,
+                NamespaceKind::User | NamespaceKind::Results => {
+                    self.owner_of(&state, namespace, key)?
+                }
                 NamespaceKind::Catalog => CATALOG_SHARD,
                 NamespaceKind::Local | NamespaceKind::State => state.identity.shard,
             };
@@ -261,19 +307,23 @@ impl Router {
                 let ttl_ms = ttl.map(|ttl| ttl.ms);
                 share.part.push(name, operation.kind, entry, ttl_ms);
                 share.operations.push(index);
+                if name == results::NAMESPACE {
+                    return share.rebase_last_result();
+                }
+                Ok(())
             };
             match deleted_span(&operation) {
                 Some(span) if state.kind_of(namespace.id()) == NamespaceKind::User => {
                     for (part, shard) in self.owners_of(&state, namespace, &span)?.spans() {
                         let end = part.end.as_deref().unwrap_or(operation.value);
-                        add(*shard, namespace.name(), (&part.start, end));
+                        add(*shard, namespace.name(), (&part.start, end))?;
                     }
                 }
                 _ => {
                     let key = operation.key;
                     let value = operation.value;
                     if let Some((shard, name)) = target(namespace, key, value)? {
-                        add(shard, &name, (key, value));
+                        add(shard, &name, (key, value))?;
                     }
                 }
             }
@@ -288,6 +338,9 @@ impl Router {
     pub(crate) async fn batch_of(&self, part: &Part) -> Result<Batch> {
         let mut ids = Vec::with_capacity(part.namespaces.len());
         for name in &part.namespaces {
+            if name == results::NAMESPACE {
+                self.store.ensure_system_namespace(name).await?;
+            }
             let users = name.strip_prefix(SUBKEYS_OF);
             let mut namespace = self
                 .store

@@ -225,7 +225,13 @@ impl Group {
 
     async fn clear(&self, client: &mut Client, start: u8, end: u8) {
         let begin = client.shared.tick();
-        let delete = op(b"", Action::DeleteRange(self.range(start, end)), None);
+        let delete = op(
+            b"",
+            Action::DeleteRange {
+                range: self.range(start, end),
+            },
+            None,
+        );
         let is_known = match client.batch(vec![delete]).await {
             Err(error) if !is_unknown(&error) => return,
             result => result.is_ok(),

@@ -6,7 +6,7 @@
 //! | [`network`] | the calls between shards, and their faults |
 //! | [`store`] | the clusters: start, add as a shard, heal, and check that nothing is left over |
 //! | [`cuts`] | checks the cuts that a restore would choose |
-//! | `maps`, `accounts`, `renames`, [`transactions`] | workloads over shards, with their checkers |
+//! | `maps`, `accounts`, `renames`, `repeats`, [`transactions`] | workloads over shards, with their checkers |
 //! | `watches` | a watch that resumes by token, with its checker |
 //! | [`workload`] | starts and stops those, and the workloads of a single cluster |
 //! | [`operator`] | enables sharding, adds and removes shards, starts and cancels moves |
@@ -21,6 +21,7 @@ mod maps;
 pub mod network;
 pub mod operator;
 mod renames;
+mod repeats;
 mod requests;
 pub mod store;
 pub mod swarm;

@@ -113,6 +113,14 @@ pub(super) struct Client {
 }
 
 impl Client {
+    /// Another client, with random numbers of its own.
+    pub(super) fn fork(&mut self) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            rng: Rng::new(self.rng.next_u64()),
+        }
+    }
+
     /// Pauses before the next request. Returns whether there should be one.
     pub(super) async fn think(&mut self, slowness: u64) -> bool {
         let pause = self.rng.between(1, self.shared.think_ms * slowness);
@@ -176,7 +184,7 @@ impl Client {
         let (namespace, level) = (self.shared.namespace, self.consistency());
         let get = |service: Service| async move {
             let entries = service.multi_get(namespace, keys, level).await?.into_iter();
-            let found = entries.filter_map(|(key, entry)| Some(Found::of(&key, &entry?)));
+            let found = entries.filter_map(|(key, entry)| Some(Found::of(&key, &entry?.entry)));
             Ok(found.collect())
         };
         self.send(false, get).await

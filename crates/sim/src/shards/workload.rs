@@ -20,6 +20,7 @@ use crate::queues::Queues;
 use crate::shards::accounts;
 use crate::shards::maps::Group;
 use crate::shards::renames::{Kind, Renamed};
+use crate::shards::repeats;
 use crate::shards::requests::{Client, Shared};
 use crate::shards::store::{Access, ask};
 use crate::shards::transactions::{self, Goods};
@@ -49,6 +50,8 @@ pub enum Extra {
     Phantoms,
     /// See [`crate::leases`].
     Leases,
+    /// Writes that are sent several times with one idempotency key.
+    Repeats,
 }
 
 /// Workload parameters.
@@ -97,6 +100,7 @@ impl WorkloadPlan {
                     all.push(of("default", Renamed::bounds()));
                     continue;
                 }
+                Extra::Repeats => repeats::BOUNDS.into(),
                 Extra::Counters => "count pair.a pair.b pair/".into(),
                 Extra::Collections | Extra::ExternalCollections => {
                     format!("list. list.{epoch}.1 list/ scores. scores/")
@@ -225,6 +229,12 @@ impl Workload {
             Extra::RenamedList => self.renamed = Some(Renamed::create(Kind::List, client).await?),
             Extra::RenamedCounter => {
                 self.renamed = Some(Renamed::create(Kind::Counter, client).await?);
+            }
+            Extra::Repeats => {
+                for number in 0..repeats::CLIENTS {
+                    self.tasks
+                        .push(tokio::spawn(repeats::run(client.fork(), number)));
+                }
             }
             Extra::Counters => self.counters = Some(CounterClients::start(&nodes, seed, 3)),
             Extra::Collections => self.collections = collections(0),

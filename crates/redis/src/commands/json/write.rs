@@ -320,7 +320,7 @@ pub(crate) fn clear(context: &mut Context, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// `FIRN.SETJSON`, which is also what a `PUT` of a document over HTTP runs.
+/// `FIRN.SETJSON`.
 pub(crate) fn replace_key(context: &mut Context, args: Args<'_>) -> CommandResult {
     if context.is_nested() {
         return Err(NOT_IN_MULTI);

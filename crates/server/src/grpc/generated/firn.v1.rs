@@ -50,6 +50,9 @@ pub struct KeyRange {
     pub end: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub prefix: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Makes end inclusive.
+    #[prost(bool, tag = "4")]
+    pub include_end: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetRequest {
@@ -69,6 +72,9 @@ pub struct GetResponse {
     pub version: u64,
     #[prost(uint64, optional, tag = "3")]
     pub expires_at_ms: ::core::option::Option<u64>,
+    /// ReJSON-RL for a JSON document, and otherwise empty. Pass it to Put to keep the type.
+    #[prost(string, tag = "4")]
+    pub r#type: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutRequest {
@@ -82,6 +88,9 @@ pub struct PutRequest {
     pub condition: ::core::option::Option<Condition>,
     #[prost(enumeration = "Durability", tag = "7")]
     pub durability: i32,
+    /// json or ReJSON-RL stores the value as a JSON document. Empty means a string.
+    #[prost(string, tag = "8")]
+    pub r#type: ::prost::alloc::string::String,
     #[prost(oneof = "put_request::Expiry", tags = "4, 5")]
     pub expiry: ::core::option::Option<put_request::Expiry>,
 }
@@ -167,10 +176,10 @@ pub mod batch_request {
         /// Empty means the batch's namespace.
         #[prost(string, tag = "1")]
         pub namespace: ::prost::alloc::string::String,
-        /// Evaluated against the state before the batch. Not allowed with delete_range.
+        /// Evaluated against the state before the batch. Only for operations on one key.
         #[prost(message, optional, tag = "2")]
         pub condition: ::core::option::Option<super::Condition>,
-        #[prost(oneof = "op::Kind", tags = "3, 4, 5, 6")]
+        #[prost(oneof = "op::Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
         pub kind: ::core::option::Option<op::Kind>,
     }
     /// Nested message and enum types in `Op`.
@@ -186,6 +195,18 @@ pub mod batch_request {
             /// Evaluates the condition without writing.
             #[prost(message, tag = "6")]
             Check(super::Check),
+            #[prost(message, tag = "7")]
+            Get(super::Get),
+            #[prost(message, tag = "8")]
+            Increment(super::Increment),
+            #[prost(message, tag = "9")]
+            Expire(super::Expire),
+            #[prost(message, tag = "10")]
+            Persist(super::Persist),
+            #[prost(message, tag = "11")]
+            CheckRange(super::CheckRange),
+            #[prost(message, tag = "12")]
+            DeleteAll(super::DeleteAll),
         }
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -194,6 +215,9 @@ pub mod batch_request {
         pub key: ::prost::bytes::Bytes,
         #[prost(bytes = "bytes", tag = "2")]
         pub value: ::prost::bytes::Bytes,
+        /// As in PutRequest.
+        #[prost(string, tag = "5")]
+        pub r#type: ::prost::alloc::string::String,
         #[prost(oneof = "put::Expiry", tags = "3, 4")]
         pub expiry: ::core::option::Option<put::Expiry>,
     }
@@ -217,14 +241,67 @@ pub mod batch_request {
         #[prost(bytes = "bytes", tag = "1")]
         pub key: ::prost::bytes::Bytes,
     }
+    /// Reads a key, as the earlier operations have left it.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Get {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+    }
+    /// Adds to a decimal integer, and keeps its expiry. A missing key counts as 0.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Increment {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+        /// Default: 1.
+        #[prost(sint64, optional, tag = "2")]
+        pub by: ::core::option::Option<i64>,
+    }
+    /// Changes only the expiry. The key must exist.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Expire {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+        #[prost(oneof = "expire::Expiry", tags = "2, 3")]
+        pub expiry: ::core::option::Option<expire::Expiry>,
+    }
+    /// Nested message and enum types in `Expire`.
+    pub mod expire {
+        #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+        pub enum Expiry {
+            #[prost(uint64, tag = "2")]
+            TtlMs(u64),
+            #[prost(uint64, tag = "3")]
+            ExpiresAtMs(u64),
+        }
+    }
+    /// Removes the expiry. The key must exist.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Persist {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+    }
+    /// Requires that a range is unchanged.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct CheckRange {
+        /// From a RangeResponse. It names its namespace and its keys.
+        #[prost(string, tag = "1")]
+        pub fingerprint: ::prost::alloc::string::String,
+    }
+    /// Deletes every key of the namespace.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct DeleteAll {
+    }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchResponse {
-    /// The version that each operation wrote; 0 for a check.
+    /// The version that each operation wrote; 0 for a check or a get.
     #[prost(uint64, repeated, tag = "1")]
     pub versions: ::prost::alloc::vec::Vec<u64>,
     #[prost(enumeration = "Durability", tag = "2")]
     pub durability: i32,
+    /// One for each operation, if the batch has a get or an increment. Only those have an entry.
+    #[prost(message, repeated, tag = "3")]
+    pub results: ::prost::alloc::vec::Vec<multi_get_response::Found>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RangeRequest {

@@ -276,7 +276,8 @@ async fn range_deletes_over_the_moving_boundary_succeed() {
         let job = store.start_move("default", "", "", to).await;
         store.wait_for_job(job.id, |job| job.moved_keys > 0).await;
         let service = store.service((from, 0));
-        let deleted = service.delete_range("default", range("k0001", "k0999"), Durability::Sync);
+        let deleted =
+            service.delete_range("default", range("k0001", "k0999"), Durability::Sync, None);
         deleted.await.unwrap();
         store.wait_for_job(job.id, |job| job.state == "done").await;
         assert_eq!(stored(&store, to, "default").await, 2);

@@ -137,7 +137,7 @@ async fn multi_get(service: &Service, keys: &[String]) -> Vec<Option<String>> {
     let read = async || (service.multi_get("default", keys.clone(), Consistency::default())).await;
     let found = retry("multi-get", read).await.into_iter();
     found
-        .map(|(_, entry)| Some(String::from_utf8(entry?.value.into_vec()).unwrap()))
+        .map(|(_, entry)| Some(String::from_utf8(entry?.entry.value.into_vec()).unwrap()))
         .collect()
 }
 
@@ -329,7 +329,12 @@ async fn an_intent_is_judged_by_its_home() {
     let ops = vec![
         put("a", "2"),
         put("bb", "2"),
-        op("", Action::DeleteRange(range("b", "o"))),
+        op(
+            "",
+            Action::DeleteRange {
+                range: range("b", "o"),
+            },
+        ),
         put("c", "2"),
         expiring("p", store.core((0, 0)).store().time_ms() + 3_600_000),
         expiring("q", 1_000),

@@ -53,6 +53,7 @@ async fn limits_are_named_with_their_values() {
 
     let op = |value: usize| Op {
         kind: Some(op::Kind::Put(Put {
+            r#type: String::new(),
             key: "k".into(),
             value: vec![0; value].into(),
             expiry: None,

@@ -22,6 +22,7 @@ fn condition(kind: condition::Kind) -> Option<Condition> {
 
 fn bounds(start: &'static str, end: &'static str) -> Option<KeyRange> {
     Some(KeyRange {
+        include_end: false,
         start: Some(start.into()),
         end: Some(end.into()),
         prefix: None,
@@ -163,6 +164,7 @@ async fn batches_are_all_or_nothing() {
     };
     let put = |key: &'static str| {
         of(op::Kind::Put(Put {
+            r#type: String::new(),
             key: key.into(),
             value: "v".into(),
             expiry: None,
@@ -185,6 +187,7 @@ async fn batches_are_all_or_nothing() {
     };
     let delete = of(op::Kind::Delete(Delete { key: "b".into() }));
     let expiring = of(op::Kind::Put(Put {
+        r#type: String::new(),
         key: "e".into(),
         value: "v".into(),
         expiry: Some(put::Expiry::TtlMs(60_000)),
@@ -231,10 +234,7 @@ async fn batches_are_all_or_nothing() {
 
     let bad: &[(Op, &str)] = &[
         (Op::default(), "kind"),
-        (
-            of(op::Kind::Check(Check::default())),
-            "required for a check",
-        ),
+        (of(op::Kind::Check(Check::default())), "a check needs"),
         (
             of(op::Kind::DeleteRange(KeyRange::default())),
             "is required",
@@ -244,7 +244,7 @@ async fn batches_are_all_or_nothing() {
                 condition: condition(condition::Kind::Exists(true)),
                 ..of(op::Kind::DeleteRange(bounds("a", "b").unwrap()))
             },
-            "not allowed for delete_range",
+            "takes no condition",
         ),
         (
             of(op::Kind::DeleteRange(bounds("b", "a").unwrap())),

@@ -229,6 +229,7 @@ async fn invalid_watches_are_refused() {
         (
             WatchRequest {
                 range: Some(KeyRange {
+                    include_end: false,
                     start: Some("b".into()),
                     end: Some("b".into()),
                     prefix: None,

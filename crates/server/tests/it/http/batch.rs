@@ -179,10 +179,10 @@ async fn a_failed_condition_or_a_bad_operation_leaves_nothing_behind() {
         .problem(400, "invalid_argument");
     batch(
         &server,
-        json!([{ "op": "check", "key": "k", "if_exists": true }]),
+        json!([{ "op": "check", "key": "k", "if_absent": true }]),
     )
     .await
-    .problem(400, "invalid_argument");
+    .problem(412, "condition_failed");
     assert_eq!(server.get("/v1/keys/before").await.status, 404);
     assert_eq!(server.get("/v1/keys/after").await.status, 404);
     assert_eq!(server.get("/v1/keys/k").await.text(), "x");

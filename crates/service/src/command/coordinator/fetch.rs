@@ -65,15 +65,15 @@ impl PriorityTicket {
             shards: Mutex::default(),
         }
     }
-}
 
-impl Drop for PriorityTicket {
-    fn drop(&mut self) {
+    /// Ends its reservations.
+    pub(super) fn leave(&self) {
         // If a call is not sent or fails, the lease ends the reservation.
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
-        for shard in std::mem::take(self.shards.get_mut()) {
+        let shards = std::mem::take(&mut *self.shards.lock());
+        for shard in shards {
             let coordinator = self.coordinator.clone();
             let ticket = self.number;
             tasks::spawn_on(&runtime, async move {
@@ -83,6 +83,12 @@ impl Drop for PriorityTicket {
                     .await
             });
         }
+    }
+}
+
+impl Drop for PriorityTicket {
+    fn drop(&mut self) {
+        self.leave();
     }
 }
 
@@ -477,7 +483,9 @@ impl ShardReads for Reads {
         key: &[u8],
         select: SelectPart<'_>,
     ) -> Result<Option<KeyPart>, CommandError> {
-        self.coordinator.store.check_size(key, 0)?;
+        if !ns.is_system() {
+            self.coordinator.store.check_size(key, 0)?;
+        }
         self.look_up(|cache| cache.entry(ns, key, select))
     }
 

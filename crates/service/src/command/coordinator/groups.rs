@@ -144,21 +144,24 @@ impl Coordinator {
         let commands = &request.commands;
         if !request.watched.is_empty()
             || request.blocking.is_some()
-            || commands.is_slow()
-            || commands.size() > MAX_REQUEST_BYTES
-            || commands.keys().nth(MAX_KEYS).is_some()
+            || request.is_slow()
+            || request.size() > MAX_REQUEST_BYTES
+            || request.keys().nth(MAX_KEYS).is_some()
             || commands.changes_catalog_among(commands.len())
         {
             return None;
         }
-        let name = request.namespace.clone();
-        let name = name.unwrap_or_else(|| database_name(request.db));
+        let name = match (&request.batch, &request.namespace) {
+            (Some(batch), _) => batch.only_namespace()?.to_owned(),
+            (None, Some(name)) => name.clone(),
+            (None, None) => database_name(request.db),
+        };
         let namespace = self.store.backend.namespace(&name).ok()?;
         let state = self.members.shard_state().ok()?;
         let owner = |key| self.router.owner_of(&state, &namespace, key).ok();
-        let shards: BTreeSet<_> = commands.keys().map(owner).collect::<Option<_>>()?;
+        let shards: BTreeSet<_> = request.keys().map(owner).collect::<Option<_>>()?;
         let hash = |key| Xxh3DefaultBuilder.hash_one((&shards, &name, key));
-        let keys = commands.keys().map(hash).collect();
+        let keys = request.keys().map(hash).collect();
         Some(Footprint { shards, keys })
     }
 

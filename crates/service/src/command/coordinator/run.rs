@@ -15,15 +15,17 @@ use firn_redis::{CommandResponse, database_name};
 use firn_replica::planted::{
     Bug, {self},
 };
-use firn_replica::shard::{NamespaceKind, ShardId};
+use firn_replica::shard::{NamespaceKind, ShardId, results};
 use firn_replica::tasks::{self, try_join_all};
 use firn_shard::commit::owner::{QUEUE_WAIT, ValidateCall};
 use firn_shard::commit::ranges::ScannedRanges;
 use firn_shard::commit::two_phase::CommitTry;
+use firn_shard::commit::write::versions_of;
 use firn_shard::routing::owners::Retry;
 use firn_shard::routing::part::reader;
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result, unacknowledged};
+use firn_store::store::write::Versions;
 use firn_store::txn::executor::is_caused_by_content;
 use futures_util::future::{OptionFuture, try_join};
 use tokio::time::sleep;
@@ -106,10 +108,14 @@ impl Group {
     }
 }
 
-async fn answers_of(results: Vec<Option<Unvalidated>>) -> Answers {
+/// Those of an attempt that has written nothing.
+static NO_VERSIONS: Versions = Versions::ByOperation(Vec::new());
+
+async fn answers_of(results: Vec<Option<Unvalidated>>, versions: &Versions) -> Answers {
     let mut answers = Vec::with_capacity(results.len());
     for result in results {
-        answers.push(OptionFuture::from(result.map(Unvalidated::into_response)).await);
+        let response = result.map(|result| result.into_response(versions));
+        answers.push(OptionFuture::from(response).await);
     }
     answers
 }
@@ -273,6 +279,18 @@ impl Coordinator {
             for watched in &request.watched {
                 add(&watched.ns, &watched.key);
             }
+            if let Some(slot) = &request.result_slot
+                && let Ok(Some(rows)) = self.store.system_namespace(results::NAMESPACE)
+            {
+                add(&rows, &slot.row_key);
+            }
+            if let Some(batch) = &request.batch {
+                for op in batch.ops_that_read(request.notify_flags) {
+                    if let Ok(ns) = self.store.scoped_namespace(caller, batch.namespace_of(op)) {
+                        add(&ns, &op.key);
+                    }
+                }
+            }
             let name = request
                 .namespace
                 .clone()
@@ -318,7 +336,9 @@ impl Coordinator {
         history.duration = self.store.clock().monotonic().saturating_sub(history.since);
         let (mut batch, results) = match attempted? {
             Ok(Attempted::Ran(batch, results)) => (batch, results),
-            Ok(Attempted::Stopped(result)) => return Ok(answers_of(vec![Some(result)]).await),
+            Ok(Attempted::Stopped(result)) => {
+                return Ok(answers_of(vec![Some(result)], &NO_VERSIONS).await);
+            }
             Ok(Attempted::TooSlow) => {
                 return Ok(group.answer_if_alone(Err(self.store.pool().lost_job().into())));
             }
@@ -340,7 +360,7 @@ impl Coordinator {
         }
         if batch.is_empty() && self.validate(reads).await? {
             self.committer.check_ranges(&ranges, None).await?;
-            return Ok(answers_of(results).await);
+            return Ok(answers_of(results, &NO_VERSIONS).await);
         }
         let state = self.members.shard_state()?;
         let changes_catalog = reader(&mut batch)?
@@ -366,15 +386,23 @@ impl Coordinator {
             ranges,
             clients: [&group.clients[..], &[Arc::downgrade(&client)]].concat(),
         };
+        let operations = batch.len();
         let committed = tasks::spawn(async move {
-            let _keeps_reservations = ticket;
-            coordinator.committer.commit_shares(&shares, commit).await
+            let committer = &coordinator.committer;
+            let commits = committer.commit_shares(&shares, commit).await?;
+            let versions = versions_of(operations, &shares, &commits);
+            if let Some((ticket, _)) = ticket {
+                // Its reservations include the rows of results.
+                ticket.leave();
+            }
+            committer.complete_results(&shares, &versions).await;
+            Ok(versions)
         });
         match committed
             .await
             .unwrap_or_else(|_| Err(unacknowledged(None)))
         {
-            Ok(_) => Ok(answers_of(results).await),
+            Ok(versions) => Ok(answers_of(results, &versions).await),
             // A member without a result is no part of the commit.
             Err(error) if error.code == Code::OutcomeUnknown => {
                 let unknown = |result: Option<_>| result.map(|_| Err(error.clone().into()));

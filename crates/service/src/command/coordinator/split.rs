@@ -62,7 +62,8 @@ impl Reads {
             .router
             .split_by(batch, |namespace, key, value| {
                 let name = namespace.name();
-                if state.kind_of(namespace.id()) == NamespaceKind::User {
+                if let NamespaceKind::User | NamespaceKind::Results = state.kind_of(namespace.id())
+                {
                     return Ok(Some((owner_of(namespace, key)?, name.into())));
                 }
                 let Some(id) = owner_of_subkey_namespace(name) else {

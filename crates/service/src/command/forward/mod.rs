@@ -128,7 +128,7 @@ impl Forwarder {
             return self.redis.scripts().require_enabled().is_ok();
         }
         let only_waits = request.blocking.is_some() && !commands.writes();
-        !only_waits && (commands.keys().next().is_some() || !request.watched.is_empty())
+        !only_waits && (request.keys().next().is_some() || !request.watched.is_empty())
     }
 
     /// Makes one try, and settles it if its answer is lost. `None` means that it has had no effect, and never will.
@@ -248,7 +248,7 @@ impl Forwarder {
     /// Keeps the leader from applying a try whose client has left.
     fn withdraw(&self, caller: &Caller, request: &Arc<CommandRequest>, delivery: Delivery) {
         if let Some(id) = delivery.id
-            && request.commands.writes()
+            && request.writes()
         {
             let redis = Arc::clone(&self.redis);
             let caller = caller.clone();
@@ -336,7 +336,11 @@ impl Forwarder {
         request: &Arc<CommandRequest>,
     ) -> Option<Arc<CommandRequest>> {
         let needs_rules = request.commands.scripts().next().is_some() && caller.has_rules();
-        if needs_rules || request.namespace.is_some() || request.blocking.is_some() {
+        if needs_rules
+            || request.is_extended()
+            || request.namespace.is_some()
+            || request.blocking.is_some()
+        {
             return None;
         }
         let Some((row, args)) = request

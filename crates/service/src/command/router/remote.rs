@@ -270,7 +270,6 @@ impl CommandRouter {
         let slot = self.forwarder.slots.take();
         let delivery = Delivery {
             id: request
-                .commands
                 .writes()
                 .then(|| slot.request_id(|| self.store.random())),
             ..Delivery::default()

@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_engine::formats;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, FencedBy};
+use firn_redis::kv_batch::KvBatch;
 use firn_redis::spec::facts::Spread;
 use firn_redis::syntax::args::Args;
 use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, ShardState, rows};
+use firn_replica::shard::{ShardId, ShardState, results, rows};
 use firn_shard::members::list::unavailable;
 use firn_shard::routing::owners::Retry;
 use firn_store::access::Caller;
@@ -202,8 +204,42 @@ impl CommandRouter {
         flushes(request, count) && self.redis.has_had_indexes()
     }
 
+    fn route_batch(
+        &self,
+        state: &ShardState,
+        request: &CommandRequest,
+        batch: &KvBatch,
+    ) -> Result<Route> {
+        let own = state.identity.shard;
+        let slot = request.result_slot.as_ref();
+        let result = slot.and_then(|slot| results::position_of(&slot.row_key));
+        let keys = batch
+            .ops
+            .iter()
+            .map(|op| (batch.namespace_of(op), op.first_key()));
+        let mut only_owner = None;
+        for (name, key) in keys.chain(result) {
+            let owner = self.owner_at(state, name, key)?;
+            if *only_owner.get_or_insert(owner) != owner {
+                return Ok(Route::Coordinator(own, 0));
+            }
+        }
+        let owner = only_owner.unwrap_or(own);
+        // The owner may run a release that does not know batches.
+        if owner != own && self.store.engine().format_level() < formats::RECEIPTS {
+            return Ok(Route::Coordinator(own, 0));
+        }
+        Ok(Route::Shard(owner, 0))
+    }
+
     fn route(&self, request: &CommandRequest, found: &Findings) -> Result<Route> {
         let state = self.members.shard_state()?;
+        if let Some(batch) = &request.batch {
+            if found.is_split || found.first_key.is_some() {
+                return Ok(Route::Coordinator(state.identity.shard, 0));
+            }
+            return self.route_batch(&state, request, batch);
+        }
         let commands = &request.commands;
         // Dropping indexes changes the catalog, which takes a transaction.
         if let Some(spread) =

@@ -27,9 +27,9 @@ use firn_store::error::{Error, RETRY_SOON_MS, Result};
 use crate::command::router::CommandRouter;
 use crate::command::router::scripts::ScriptsCall;
 
-/// How a request's first command runs over shards, unless it is part of a transaction.
+/// How a request's first command runs over shards, unless it must be part of a transaction.
 fn spread_of(request: &CommandRequest) -> Option<Spread> {
-    if request.form == Form::Transaction {
+    if request.form == Form::Transaction || request.result_slot.is_some() {
         return None;
     }
     request.commands.get(0).0?.facts.spread

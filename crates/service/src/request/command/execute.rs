@@ -39,7 +39,7 @@ impl Service {
     ) -> Result<CommandResponse, CommandError> {
         let running = pin!(self.route_and_execute(request, unblock));
         // The connection of a blocked client reads on, and ends the wait through `unblock`.
-        if request.may_wait() || !request.commands.writes() {
+        if request.may_wait() || !request.writes() {
             return running.await;
         }
         as_write(running).await

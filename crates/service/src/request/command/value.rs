@@ -3,17 +3,19 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
-use firn_engine::Durability;
 use firn_redis::context::Context;
 use firn_redis::error::CommandError;
 use firn_redis::reply::Proto;
-use firn_redis::request::CommandRequest;
 use firn_redis::request::multi::CommandList;
+use firn_redis::request::{CommandRequest, CommandResponse};
 use firn_redis::syntax::args::ArgBuffer;
 use firn_redis::table::COMMANDS;
 use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
-use firn_store::error::{Error, Result};
+use firn_replica::wire::Wire;
+use firn_store::access::Right;
+use firn_store::error::{Error, Result, unacknowledged};
+use firn_store::idempotency::{IdempotencyKey, RequestHash, ResultSlot};
 
 use crate::service::Service;
 
@@ -81,26 +83,25 @@ impl Reply {
     }
 }
 
-/// Converts a command error to an API error with a code.
-fn error_of(failure: CommandError) -> Error {
-    let text = match failure {
-        CommandError::Failed(error) => return *error,
-        CommandError::Fenced(fenced) => return fenced.error(),
-        CommandError::Error(text) => text,
-        CommandError::Wait(_) | CommandError::NeedsTransaction => {
-            return Error::new(Code::Internal, "unexpected wait in a command");
+/// `SCRIPT KILL` and `FUNCTION KILL` count as writes, but are no part of a commit.
+fn may_change_data(request: &CommandRequest) -> bool {
+    let mut commands = request
+        .commands
+        .commands()
+        .filter_map(|(command, _)| command);
+    commands.any(|command| command.flags.writes && !command.name.ends_with("|kill"))
+}
+
+fn hash_of(commands: &[Vec<Vec<u8>>]) -> RequestHash {
+    // No description of a batch begins like this.
+    let mut description = b"commands".to_vec();
+    for words in commands {
+        (words.len() as u64).put(&mut description);
+        for word in words {
+            RequestHash::of(word).put(&mut description);
         }
-    };
-    let (prefix, detail) = text.split_once(' ').unwrap_or(("", &text));
-    let code = match prefix {
-        "WRONGTYPE" => Code::WrongType,
-        "NOPERM" => Code::PermissionDenied,
-        _ => Code::InvalidArgument,
-    };
-    match prefix {
-        "ERR" | "NOPERM" => Error::new(code, detail),
-        _ => Error::new(code, text.into_owned()),
     }
+    RequestHash::of(&description)
 }
 
 impl Service {
@@ -115,28 +116,67 @@ impl Service {
         namespace: &'a str,
         commands: &'a [Vec<Vec<u8>>],
     ) -> BoxFuture<'a, Result<Vec<Reply>>> {
-        Box::pin(async move { self.command_with(namespace, commands, None).await })
+        self.command_with(namespace, commands, None)
     }
 
-    /// Like [`Service::command`]. `None` stands for the server's default durability.
-    pub(crate) async fn command_with(
+    /// Like [`Service::command`]. With an idempotency key, a repeat has no effect and gets the first replies.
+    ///
+    /// # Errors
+    /// As [`Service::command`].
+    pub fn command_with<'a>(
+        &'a self,
+        namespace: &'a str,
+        commands: &'a [Vec<Vec<u8>>],
+        key: Option<IdempotencyKey>,
+    ) -> BoxFuture<'a, Result<Vec<Reply>>> {
+        Box::pin(async move {
+            let mut request = self.request_of(namespace, commands)?;
+            // Only numbered databases have keyspace notifications.
+            if self.redis().database_of(namespace).is_some() {
+                request.notify_flags = self.redis().notify_flags();
+            }
+            if let Some(key) = key
+                && may_change_data(&request)
+                && self.caller().has_anywhere(Right::Write)
+            {
+                self.store()
+                    .namespace_to_write(self.caller(), namespace)
+                    .await?;
+                self.result_rows().await?;
+                let first_key = request.keys().next().unwrap_or_default();
+                request.result_slot = Some(Arc::new(ResultSlot {
+                    row_key: key.row_key(self.caller(), namespace, first_key),
+                    request: hash_of(commands),
+                }));
+            }
+            self.replies_to(request).await
+        })
+    }
+
+    /// Runs a request, and publishes its events before it returns.
+    pub(crate) async fn call_and_publish(
         &self,
-        namespace: &str,
-        commands: &[Vec<Vec<u8>>],
-        durability: Option<Durability>,
-    ) -> Result<Vec<Reply>> {
-        let mut request = self.request_of(namespace, commands)?;
-        request.durability = durability;
-        // Only numbered databases have keyspace notifications.
-        let notify_flags = self.redis().notify_flags();
-        if notify_flags == 0 || self.redis().database_of(namespace).is_none() {
-            return self.replies_to(request).await;
-        }
-        request.notify_flags = notify_flags;
-        // A separate task publishes the notifications, even if the client cancels its request.
+        request: CommandRequest,
+    ) -> Result<CommandResponse> {
+        let has_notifications = request.notify_flags != 0;
         let service = self.clone();
-        let task = tasks::spawn(async move { service.replies_to(request).await });
-        task.await.map_err(|_| self.store().pool().lost_job())?
+        let call = Box::pin(async move {
+            let response = service
+                .call(Arc::new(request))
+                .await
+                .map_err(CommandError::into_error)?;
+            service
+                .inner
+                .publisher
+                .publish_events(&response.events)
+                .await;
+            Ok(response)
+        });
+        if !has_notifications {
+            return call.await;
+        }
+        // A separate task publishes the notifications, even if the client cancels its request.
+        tasks::spawn(call).await.map_err(|_| unacknowledged(None))?
     }
 
     /// Like [`Service::command`], for the server's own housekeeping.
@@ -160,8 +200,12 @@ impl Service {
         let mut context = Context::new(Arc::clone(self.redis()), self.caller().clone(), &COMMANDS);
         context.may_block = true;
         context.out.proto = Proto::V3;
-        context.select_namespace(namespace).map_err(error_of)?;
-        context.run(command.run, command, args).map_err(error_of)?;
+        context
+            .select_namespace(namespace)
+            .map_err(CommandError::into_error)?;
+        context
+            .run(command.run, command, args)
+            .map_err(CommandError::into_error)?;
         Ok(Reply::read(&context.out.bytes, &mut 0))
     }
 
@@ -225,8 +269,7 @@ impl Service {
     /// Runs a request, publishes its events, and decodes its replies.
     async fn replies_to(&self, request: CommandRequest) -> Result<Vec<Reply>> {
         let count = request.commands.len();
-        let answer = self.call(Arc::new(request)).await.map_err(error_of)?;
-        self.inner.publisher.publish_events(&answer.events).await;
+        let answer = self.call_and_publish(request).await?;
         let mut at = 0;
         let mut replies = Vec::with_capacity(count);
         while replies.len() < count {

@@ -3,10 +3,14 @@
 
 use std::time::Duration;
 
+use firn_engine::Durability;
 use firn_io::rng::Rng;
 use firn_replica::message::{Request, Response};
 use firn_replica::{MemberChange, Node, NodeId, ReadLevel, Replicator, Timing};
+use firn_service::request::kv::{Write, WriteOptions};
+use firn_service::{IdempotencyKey, Service};
 use firn_sim::cluster::{Cluster, Settings, member, put};
+use firn_sim::shards::store::ask;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::scenarios::{booted, booted_with, follower_of, simulate};
@@ -74,6 +78,38 @@ fn a_write_does_not_wait_for_the_entries_of_others() {
         keep_busy(cluster.node(leader), write);
         assert_round_trips(1.0, cluster.node(leader), write).await;
         assert_round_trips(2.0, cluster.node(follower_of(&cluster, leader)), write).await;
+    });
+}
+
+#[test]
+fn a_put_with_an_idempotency_key_takes_no_further_round_trip() {
+    simulate(async {
+        let (cluster, leader) = distant(3).await;
+        cluster.node(leader).upgrade().await.unwrap();
+        for (id, expected) in [(leader, 1.0), (follower_of(&cluster, leader), 2.0)] {
+            let put_once = async |_: Node| {
+                let unique = format!("{:?}", Instant::now());
+                let options = WriteOptions {
+                    idempotency_key: Some(IdempotencyKey::parse(unique.as_bytes()).unwrap()),
+                    ..WriteOptions::default()
+                };
+                let write = Write {
+                    key: "key".into(),
+                    value: Some("v".into()),
+                    expiry: None,
+                    condition: None,
+                    durability: Durability::Sync,
+                };
+                let put = |service: Service| async move {
+                    service.write_with("default", write, options).await
+                };
+                let endpoint = cluster.endpoints().lock().get(&id).cloned();
+                ask(endpoint, put).await.unwrap();
+            };
+            // The first creates the namespace of results.
+            put_once(cluster.node(id)).await;
+            assert_round_trips(expected, cluster.node(id), put_once).await;
+        }
     });
 }
 

@@ -18,6 +18,7 @@ use firn_sim::runtime::run_shard_plan;
 use firn_sim::shards::operator::start_move;
 use firn_sim::shards::store::{EAGER_BALANCER, Store, StorePlan, ask};
 use firn_sim::shards::swarm::ShardPlan;
+use firn_sim::shards::workload::Extra;
 use firn_sim::swarm::Report;
 use firn_testkit::size::sized;
 use tokio::task::JoinHandle;
@@ -76,6 +77,13 @@ mod long {
 
     #[test]
     #[ignore = "many seeds: cargo xtask long"]
+    fn repeats_have_one_effect_with_more_seeds() {
+        let plans = (3..63).map(ShardPlan::new).map(with_repeats);
+        run_plans(plans, &[("accept", 300), ("commit", 300), ("abort", 5)]);
+    }
+
+    #[test]
+    #[ignore = "many seeds: cargo xtask long"]
     fn more_sharded_seeds_are_deterministic() {
         check_determinism(0..6);
     }
@@ -120,6 +128,23 @@ fn s30_without_faults_no_request_fails_during_moves() {
     run_plans(
         (0..sized(1, 3)).map(without_faults),
         &[("accept", sized(10, 30)), ("commit", sized(10, 30))],
+    );
+}
+
+/// The other clients stay few, so that the repeats meet most moves.
+fn with_repeats(mut plan: ShardPlan) -> ShardPlan {
+    plan.workload.extras = vec![Extra::Repeats];
+    plan.workload.maps.clear();
+    plan.workload.account_clients = 0;
+    plan
+}
+
+#[test]
+fn repeats_with_one_idempotency_key_have_one_effect() {
+    let plans = [without_faults(0), ShardPlan::new(1), ShardPlan::new(2)];
+    run_plans(
+        plans.into_iter().map(with_repeats),
+        &[("accept", 20), ("commit", 20)],
     );
 }
 

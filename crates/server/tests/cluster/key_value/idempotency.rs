@@ -1,0 +1,181 @@
+//! A write with an idempotency key is applied once, and each repeat gets its first result.
+
+use firn_api::limits::IDEMPOTENCY_WINDOW_MS;
+use firn_server::grpc::proto::batch_request::{Increment, Op, op};
+use firn_server::grpc::proto::{BatchRequest, BatchResponse};
+use firn_testkit::grpc::Rpc;
+use firn_testkit::server::{Running, Store, basic};
+use futures_util::future::join_all;
+use prost::Message;
+use serde_json::json;
+use std::time::Duration;
+
+use super::batches::{Node, single_server};
+
+const KEY: &str = "idempotency-key";
+
+/// The method, the target, the body and the status of each kind of write. The third fails only the first time.
+#[rustfmt::skip]
+const WRITES: [(&str, &str, &str, u16); 12] = [
+    ("DELETE", "/v1/range?start=a&end=zz", "", 204),
+    ("DELETE", "/v1/keys/z", "", 204),
+    ("POST", "/v1/batch", r#"{"ops":[{"op":"delete","key":"a","if_exists":true}]}"#, 412),
+    ("POST", "/v1/command", r#"["FIRN.CAS","swap",0,"v"]"#, 200),
+    ("PUT", "/v1/keys/a?ttl=1h", "1", 204),
+    ("PUT", "/v1/keys/zdoc?type=json", "[1]", 204),
+    ("POST", "/v1/batch", r#"{"ops":[{"op":"put","key":"z","value":"1"},{"op":"put","key":"b","value":""}]}"#, 200),
+    ("POST", "/v1/batch", r#"{"ops":[{"op":"increment","key":"a"},{"op":"increment","key":"z"}]}"#, 200),
+    ("POST", "/v1/batch", r#"{"ops":[{"op":"increment","key":"z"}]}"#, 200),
+    ("POST", "/v1/command", r#"["MSET","c","1","y","1"]"#, 200),
+    ("POST", "/v1/command", r#"[["INCR","c"],["INCR","y"]]"#, 200),
+    ("POST", "/v1/command", r#"["EVAL","return redis.call('incr', 'z')",0]"#, 200),
+];
+
+async fn send_write(node: Node<'_>, index: usize) -> String {
+    let (method, target, body, status) = WRITES[index];
+    let reply = node
+        .send(method, target, &[(KEY, &index.to_string())], body)
+        .await;
+    assert_eq!(reply.status, status, "{target} {body}: {}", reply.text());
+    format!("{:?} {}", reply.header("kv-version"), reply.text())
+}
+
+async fn contents(store: &Store) -> String {
+    let node = Node(store, store.running_nodes()[0]);
+    node.send("GET", "/v1/range", &[], "")
+        .await
+        .text()
+        .to_owned()
+}
+
+/// Returns the first results.
+async fn write_all(store: &Store) -> Vec<String> {
+    let nodes = store.running_nodes();
+    let mut results = Vec::new();
+    for index in 0..WRITES.len() {
+        results.push(send_write(Node(store, nodes[index % nodes.len()]), index).await);
+    }
+    assert_eq!(store.get(nodes[0], "z").await.unwrap(), "4");
+
+    let ops = json!([{ "op": "increment", "key": "race" }]);
+    let copies = nodes.iter().cycle().take(8);
+    let copies = copies.map(|at| Node(store, *at).batch(&[(KEY, "race")], ops.clone()));
+    for reply in join_all(copies).await {
+        assert_eq!(reply.json()["results"][0]["value"], "1");
+    }
+    results
+}
+
+async fn assert_repeats_change_nothing(store: &Store, first_results: &[String]) {
+    let before = contents(store).await;
+    for at in store.running_nodes() {
+        let node = Node(store, at);
+        for (index, first) in first_results.iter().enumerate() {
+            assert_eq!(
+                send_write(node, index).await,
+                *first,
+                "{:?} on {at:?}",
+                WRITES[index]
+            );
+        }
+        let other = node
+            .send("PUT", "/v1/keys/a?ttl=1h&idempotency_key=4", &[], "2")
+            .await;
+        other.problem(422, "idempotency_key_reused");
+    }
+    assert_eq!(contents(store).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn results_survive_a_restart_and_belong_to_their_user() {
+    let mut store = single_server().await;
+    let first = write_all(&store).await;
+    store.stop_node((0, 0)).await;
+    store.start_node((0, 0)).await;
+    assert_repeats_change_nothing(&store, &first).await;
+
+    store.require_login().await;
+    store.create_user("other", &["read", "write"]).await;
+    for (user, value) in [("boss", "1"), ("other", "2"), ("boss", "1"), ("other", "2")] {
+        let headers = [(KEY, "same"), ("authorization", &basic(user))];
+        let reply = Node(&store, (0, 0))
+            .batch(&headers, json!([{ "op": "increment", "key": "n" }]))
+            .await;
+        assert_eq!(reply.json()["results"][0]["value"], value, "{user}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn results_survive_a_failover() {
+    let mut store = Store::three_nodes().await;
+    store.upgrade(0).await;
+    let first = write_all(&store).await;
+    let leader = store.leader(0).await;
+    store.stop_node(leader).await;
+    store.leader(0).await;
+    assert_repeats_change_nothing(&store, &first).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn results_move_with_their_keys_or_without_them() {
+    let store = Store::split_at_m([1, 1]).await;
+    // These keys are parted from their results.
+    store.move_range("default", "swap\0", "t", 0).await;
+    store.move_range("default", "a\0", "aa", 1).await;
+    let first = write_all(&store).await;
+    assert_repeats_change_nothing(&store, &first).await;
+    for shard in [1, 0] {
+        store.move_range("default", "", "", shard).await;
+        assert_repeats_change_nothing(&store, &first).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_result_is_shared_with_grpc_is_limited_and_expires() {
+    let (server, clock) = Running::with_manual_clock().await;
+    let post = async |key, body: &str| {
+        server
+            .send("POST", "/v1/batch", &[(KEY, key)], body.as_bytes())
+            .await
+    };
+    let increment = r#"{"ops":[{"op":"increment","key":"n"}]}"#;
+    assert_eq!(
+        post("k", increment).await.json()["results"][0]["value"],
+        "1"
+    );
+
+    clock.advance(Duration::from_millis(IDEMPOTENCY_WINDOW_MS - 1));
+    let kind = op::Kind::Increment(Increment {
+        key: "n".into(),
+        by: None,
+    });
+    let message = BatchRequest {
+        ops: vec![Op {
+            kind: Some(kind),
+            ..Op::default()
+        }],
+        ..BatchRequest::default()
+    };
+    let mut request = tonic::Request::new(message.encode_to_vec().into());
+    request.metadata_mut().insert(KEY, "k".parse().unwrap());
+    let reply = Rpc::to(&server)
+        .await
+        .raw("/firn.v1.KV/Batch", request)
+        .await
+        .unwrap();
+    let mut results = BatchResponse::decode(reply).unwrap().results;
+    assert_eq!(results.remove(0).entry.unwrap().value, "1");
+
+    server.put("/v1/keys/large", &vec![b'x'; 1 << 20]).await;
+    let too_large = r#"{"ops":[{"op":"increment","key":"n"},{"op":"get","key":"large"}]}"#;
+    post("large", too_large)
+        .await
+        .problem(413, "limit_exceeded");
+    post("", increment).await.problem(400, "invalid_argument");
+
+    clock.advance(Duration::from_secs(1));
+    assert_eq!(
+        post("k", increment).await.json()["results"][0]["value"],
+        "2"
+    );
+}

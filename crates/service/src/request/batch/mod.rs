@@ -1,0 +1,279 @@
+//! Atomic batches: the writes of HTTP, gRPC and the dialects.
+//!
+//! | A batch that | Is |
+//! |---|---|
+//! | has only blind writes and conditions on keys | written as it is (`plain`) |
+//! | reads, has documents or causes keyspace notifications | a [job](firn_redis::kv_batch) of the executor |
+//! | is plain, and has an idempotency key | written with its result; if any condition fails, a job decides again |
+//!
+//! So only a job ever reads a stored result, or stores a failure.
+
+mod plain;
+mod validate;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_engine::{Durability, formats};
+pub use firn_redis::kv_batch::{Action, Found, KvBatch, Op};
+use firn_redis::request::{CommandRequest, CommandResponse};
+use firn_replica::shard::results;
+use firn_replica::transport::BoxFuture;
+use firn_replica::wire::{Reader, Wire};
+use firn_store::backend::ScopedNamespace;
+use firn_store::error::{Error, Result};
+use firn_store::idempotency::{IdempotencyKey, ResultSlot, StoredResult};
+use firn_store::range::Range;
+
+use crate::request::batch::plain::NewResult;
+use crate::service::Service;
+
+/// How often and after which pause a repeat asks again for versions that the first request is still collecting from
+/// its shards.
+const MAX_VERSION_LOOKUPS: usize = 8;
+const VERSION_LOOKUP_PAUSE: Duration = Duration::from_millis(50);
+
+/// An acknowledged batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BatchWritten {
+    /// The version that each operation wrote.
+    pub versions: Vec<Option<u64>>,
+    /// For each operation, the key and the entry that it returns. Empty without gets and increments.
+    pub results: Vec<Option<(Bytes, Found)>>,
+    /// The durability that the write received.
+    pub durability: Durability,
+}
+
+impl BatchWritten {
+    fn plain(versions: Vec<Option<u64>>, durability: Durability) -> Self {
+        Self {
+            versions,
+            results: Vec::new(),
+            durability,
+        }
+    }
+
+    fn decode(batch: &KvBatch, response: CommandResponse, durability: Durability) -> Option<Self> {
+        let ops = &batch.ops;
+        let mut done = Self::plain(response.versions, durability);
+        if done.versions.len() != ops.len() {
+            return None;
+        }
+        if ops.iter().any(|op| op.action.returns_value()) {
+            done.results.resize(ops.len(), None);
+        }
+        let mut reader = Reader::new(&response.reply);
+        while !reader.is_empty() {
+            let mut found = Found::get(&mut reader)?;
+            let index = found.index as usize;
+            let result = done.results.get_mut(index)?;
+            if found.version == 0 {
+                found.version = done.versions[index].unwrap_or(0);
+            }
+            *result = Some((ops[index].key.clone(), found));
+        }
+        for (version, op) in done.versions.iter_mut().zip(ops) {
+            if !op.action.writes() {
+                *version = None;
+            }
+        }
+        Some(done)
+    }
+}
+
+impl Service {
+    /// Like [`Service::apply`], without an idempotency key.
+    ///
+    /// # Errors
+    /// As [`Service::apply`].
+    pub fn batch(
+        &self,
+        namespace: &str,
+        ops: Vec<Op>,
+        durability: Durability,
+    ) -> BoxFuture<'_, Result<BatchWritten>> {
+        let namespace = namespace.to_owned();
+        self.apply(KvBatch { namespace, ops }, durability, None)
+    }
+
+    /// Applies a batch atomically. With an idempotency key, a repeat has no effect and gets the first result.
+    ///
+    /// # Errors
+    /// As [`Service::write`]; [`Error::index`] is the operation that failed.
+    pub fn apply(
+        &self,
+        batch: KvBatch,
+        durability: Durability,
+        key: Option<IdempotencyKey>,
+    ) -> BoxFuture<'_, Result<BatchWritten>> {
+        Box::pin(async move {
+            let durability = self.store().effective_durability(durability);
+            let namespaces = self.validate(&batch).await?;
+            let batch = Arc::new(batch);
+            if let (Some(key), Some(first)) = (key, batch.first_write()) {
+                let row_key =
+                    key.row_key(self.caller(), batch.namespace_of(first), first.first_key());
+                let done = self
+                    .apply_once(&batch, namespaces, row_key, durability)
+                    .await;
+                return done.map_err(|error| explain_full_disk(&batch, error));
+            }
+            if self.needs_job(&batch) {
+                return self.run_job(batch, None, durability).await;
+            }
+            let versions = self
+                .write_plain(batch, namespaces, None, durability)
+                .await?;
+            Ok(BatchWritten::plain(versions, durability))
+        })
+    }
+
+    fn needs_job(&self, batch: &KvBatch) -> bool {
+        // A range delete causes no notification.
+        let may_notify = |op: &Op| self.redis().database_of(batch.namespace_of(op)).is_some();
+        !batch.is_plain() || self.redis().notify_flags() != 0 && batch.key_ops().any(may_notify)
+    }
+
+    async fn apply_once(
+        &self,
+        batch: &Arc<KvBatch>,
+        namespaces: Vec<ScopedNamespace>,
+        row_key: Vec<u8>,
+        durability: Durability,
+    ) -> Result<BatchWritten> {
+        let rows = self.result_rows().await?;
+        let hashed = Arc::clone(batch);
+        let hash = move || Ok(hashed.hash(durability));
+        let request = self.store().inline_or_blocking(batch.bytes(), hash).await?;
+        let slot = Arc::new(ResultSlot { row_key, request });
+        if !self.needs_job(batch) {
+            let result = NewResult {
+                slot: Arc::clone(&slot),
+                rows,
+                expiry: StoredResult::expiry(self.store().time_ms()),
+            };
+            match self
+                .write_plain(Arc::clone(batch), namespaces, Some(result), durability)
+                .await
+            {
+                Err(error) if error.code == Code::ConditionFailed => {}
+                versions => return Ok(BatchWritten::plain(versions?, durability)),
+            }
+        }
+        let run = || self.run_job(Arc::clone(batch), Some(Arc::clone(&slot)), durability);
+        let mut done = run().await?;
+        for _ in 0..MAX_VERSION_LOOKUPS {
+            let mut ops = batch.ops.iter().zip(&done.versions);
+            if ops.all(|(op, version)| version.is_some() || !op.action.writes()) {
+                break;
+            }
+            tokio::time::sleep(VERSION_LOOKUP_PAUSE).await;
+            // The batch is applied, so an error must not reach the client.
+            let Ok(repeated) = run().await else { break };
+            for (version, known) in done.versions.iter_mut().zip(repeated.versions) {
+                *version = version.or(known);
+            }
+            done.results = repeated.results;
+        }
+        Ok(done)
+    }
+
+    /// The namespace in which requests with an idempotency key store their results.
+    ///
+    /// # Errors
+    /// The cluster may have nodes that would ignore the key.
+    pub(crate) async fn result_rows(&self) -> Result<ScopedNamespace> {
+        let store = self.store();
+        let is_too_old = || store.is_node() && store.engine().format_level() < formats::RECEIPTS;
+        if is_too_old() {
+            // This node may not have applied the upgrade yet.
+            Box::pin(store.read_barrier(false, None)).await?;
+        }
+        if is_too_old() {
+            let detail = format!(
+                "an idempotency key needs format version {}; nothing was written. Once all nodes run this release, \
+                 run `firn cluster upgrade`",
+                formats::RECEIPTS
+            );
+            return Err(Error::new(Code::Unsupported, detail));
+        }
+        match store.system_namespace(results::NAMESPACE)? {
+            Some(rows) => Ok(rows),
+            None => store.ensure_system_namespace(results::NAMESPACE).await,
+        }
+    }
+
+    fn run_job(
+        &self,
+        batch: Arc<KvBatch>,
+        result_slot: Option<Arc<ResultSlot>>,
+        durability: Durability,
+    ) -> BoxFuture<'_, Result<BatchWritten>> {
+        Box::pin(async move {
+            let request = CommandRequest {
+                durability: Some(durability),
+                notify_flags: self.redis().notify_flags(),
+                result_slot,
+                ..CommandRequest::of_batch(Arc::clone(&batch))
+            };
+            let response = self.call_and_publish(request).await?;
+            let unreadable = || {
+                Error::new(
+                    Code::OutcomeUnknown,
+                    "cannot decode the result of the batch",
+                )
+            };
+            BatchWritten::decode(&batch, response, durability).ok_or_else(unreadable)
+        })
+    }
+
+    /// Applies a batch of one operation, whose errors need no index.
+    pub(super) async fn apply_one(
+        &self,
+        namespace: &str,
+        op: Op,
+        durability: Durability,
+        key: Option<IdempotencyKey>,
+    ) -> Result<BatchWritten> {
+        let batch = KvBatch {
+            namespace: namespace.to_owned(),
+            ops: vec![op],
+        };
+        self.apply(batch, durability, key)
+            .await
+            .map_err(Error::without_index)
+    }
+
+    /// Atomically deletes every key in a range.
+    ///
+    /// # Errors
+    /// As [`Service::apply`].
+    pub fn delete_range<'a>(
+        &'a self,
+        namespace: &'a str,
+        range: Range,
+        durability: Durability,
+        key: Option<IdempotencyKey>,
+    ) -> BoxFuture<'a, Result<BatchWritten>> {
+        let op = Op {
+            namespace: None,
+            key: Bytes::new(),
+            action: Action::DeleteRange { range },
+            condition: None,
+        };
+        Box::pin(self.apply_one(namespace, op, durability, key))
+    }
+}
+
+/// A full disk accepts deletes, but not their result.
+fn explain_full_disk(batch: &KvBatch, error: Error) -> Error {
+    let only_deletes = batch.is_plain() && !batch.ops.iter().any(|op| op.action.adds_data());
+    if error.code != Code::DiskFull || !only_deletes {
+        return error;
+    }
+    let detail = "the disk is full, so the result for an idempotency key cannot be stored; nothing was written. \
+                  Send the delete without one";
+    Error::new(Code::Unsupported, detail)
+}

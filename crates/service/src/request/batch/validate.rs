@@ -1,0 +1,108 @@
+//! The rules of a batch, for every protocol: its shape, its limits and the caller's permissions.
+
+use firn_api::code::Code;
+use firn_engine::key::prefix_end;
+use firn_redis::kv_batch::{Action, KvBatch, Op};
+use firn_redis::table::COMMANDS;
+use firn_store::access::Right;
+use firn_store::backend::ScopedNamespace;
+use firn_store::error::{Error, Result};
+use firn_store::limits;
+use firn_store::range::Range;
+
+use crate::service::Service;
+
+impl Service {
+    /// Checks a batch, and returns the namespace of each operation.
+    pub(super) async fn validate(&self, batch: &KvBatch) -> Result<Vec<ScopedNamespace>> {
+        let ops = &batch.ops;
+        let max = self.store().limits().batch_ops;
+        limits::within(
+            Code::LimitExceeded,
+            "limits.batch_ops",
+            max,
+            ops.len() as u64,
+        )?;
+        if ops.is_empty() {
+            return Err(Error::invalid("the batch has no operations"));
+        }
+        let mut namespaces: Vec<ScopedNamespace> = Vec::with_capacity(ops.len());
+        for (index, op) in ops.iter().enumerate() {
+            self.check_shape(op).map_err(|e| e.at(index))?;
+            let name = batch.namespace_of(op);
+            let scoped = match namespaces.last() {
+                // Most batches use one namespace, so avoid a lookup per operation.
+                Some(last) if last.name() == name => last.clone(),
+                _ => {
+                    let found = self.store().namespace_to_write(self.caller(), name).await;
+                    found.map_err(|e| e.at(index))?
+                }
+            };
+            self.check_permissions(op, &scoped)
+                .map_err(|e| e.at(index))?;
+            namespaces.push(scoped);
+        }
+        if ops.iter().any(|op| op.action.adds_data()) {
+            self.redis().require_room()?;
+        }
+        Ok(namespaces)
+    }
+
+    fn check_shape(&self, op: &Op) -> Result<()> {
+        let problem = match &op.action {
+            Action::Check if op.condition.is_none() => {
+                "condition: a check needs if_absent, if_exists or if_version"
+            }
+            Action::DeleteRange { .. } | Action::CheckRange { .. } if op.condition.is_some() => {
+                "condition: an operation on a range takes no condition; add a check or a check_range to the batch"
+            }
+            Action::DeleteRange { range } if range.is_empty() => {
+                "the start of the range is not before its end"
+            }
+            action => return self.store().check_size(&op.key, action.value().len()),
+        };
+        Err(Error::invalid(problem))
+    }
+
+    fn check_permissions(&self, op: &Op, scoped: &ScopedNamespace) -> Result<()> {
+        let key = op.first_key();
+        match &op.action {
+            Action::DeleteRange { range } => {
+                self.require_range_deletes(range)?;
+                scoped
+                    .scope
+                    .need_range(Right::Write, key, range.end.as_deref())
+            }
+            Action::CheckRange { range, .. } if range.is_empty() => Ok(()),
+            Action::CheckRange { range, .. } => {
+                scoped
+                    .scope
+                    .need_range(Right::Read, key, range.end.as_deref())
+            }
+            Action::Check if scoped.need(Right::Write, key).is_ok() => Ok(()),
+            Action::Check | Action::Get => scoped.need(Right::Read, key),
+            Action::Increment { .. } => {
+                scoped.need(Right::Write, key)?;
+                scoped.need(Right::Read, key)
+            }
+            Action::Put { .. }
+            | Action::PutDocument { .. }
+            | Action::Delete
+            | Action::SetExpiry { .. } => scoped.need(Right::Write, key),
+        }
+    }
+
+    /// Applies the user's command rules to a range delete, so that `-@dangerous` holds in every protocol.
+    fn require_range_deletes(&self, range: &Range) -> Result<()> {
+        let prefix = range.start.as_deref().unwrap_or_default();
+        if range.end == prefix_end(prefix) && self.require_command("firn.delprefix").is_ok() {
+            return Ok(());
+        }
+        self.require_command("firn.delrange")
+    }
+
+    /// Refuses unless the user's command rules allow the Redis command that does the same as this request.
+    pub(crate) fn require_command(&self, name: &str) -> Result<()> {
+        COMMANDS.require_equivalent(self.caller(), name)
+    }
+}

@@ -1,0 +1,223 @@
+//! Idempotency keys: a client may send a write any number of times, to any node, and it is applied once.
+//!
+//! The request's result is a row that is written in the request's own batch, on the condition that it is absent. A
+//! repeat finds the row, and returns that result. The row expires after [`IDEMPOTENCY_WINDOW_MS`].
+//!
+//! ```text
+//! position := first key, up to 512 bytes | 0 u8 | XXH3-128 of the idempotency key | user | its length u16
+//! value    := hash of the request, 16 bytes | versions | reply bytes
+//! versions := 1 u8 | list of distances varint  or  2 u8 | list of versions varint        0 stands for none
+//! ```
+//!
+//! The [position](firn_replica::shard::results) lies just behind the request's first key, so that both nearly always
+//! have one owner. A move can still cut between the many results of a busy key.
+//!
+//! # Invariants
+//!
+//! 1. **A crash leaves a write together with its result, or neither.**
+//! 2. **A failure that depends on the data is a result too.** Otherwise a delayed copy of the request could succeed
+//!    after its client was told of the failure. A refusal, such as an overload, is not stored.
+//! 3. **No hash separates users:** the position has the whole name.
+//! 4. **[`WrittenVersions::Before`] holds only in the batch that it was computed for.** Whoever splits that batch or
+//!    copies the row rewrites it.
+
+use firn_api::code::Code;
+use firn_api::limits::{IDEMPOTENCY_WINDOW_MS, MAX_IDEMPOTENCY_KEY_BYTES};
+use firn_replica::shard::results;
+use firn_replica::wire::{Reader, Wire};
+use firn_replica::{wire_enum, wire_struct};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::access::Caller;
+use crate::error::{Error, Result};
+use crate::expiry::Expiry;
+
+/// The largest reply that is stored. A request with a larger one is refused.
+pub const MAX_RESULT_BYTES: usize = 1 << 20;
+/// A position has at most this much of the request's first key.
+const MAX_FIRST_KEY_BYTES: usize = 512;
+/// Room for the result of a put.
+const TYPICAL_VALUE_BYTES: usize = 32;
+
+/// The hash of the text that a client has chosen for one write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdempotencyKey([u8; 16]);
+
+impl IdempotencyKey {
+    /// Reads a key, which may stand in double quotes as in a structured header.
+    ///
+    /// # Errors
+    /// It is empty, too long, or not printable ASCII.
+    pub fn parse(text: &[u8]) -> Result<Self> {
+        let text = match text {
+            [b'"', inner @ .., b'"'] => inner,
+            _ => text,
+        };
+        let is_printable = text.iter().all(|byte| (b' '..=b'~').contains(byte));
+        if !is_printable || text.is_empty() || text.len() > MAX_IDEMPOTENCY_KEY_BYTES {
+            return Err(Error::invalid(format!(
+                "an idempotency key has 1 to {MAX_IDEMPOTENCY_KEY_BYTES} printable ASCII characters; use a random UUID"
+            )));
+        }
+        Ok(Self(xxh3_128(text).to_le_bytes()))
+    }
+
+    /// The key of the row for a request of `caller` that begins with this namespace and key.
+    pub fn row_key(self, caller: &Caller, namespace: &str, first_key: &[u8]) -> Vec<u8> {
+        let first_key = first_key.get(..MAX_FIRST_KEY_BYTES).unwrap_or(first_key);
+        let user = caller.name().as_bytes();
+        let user_length = (user.len() as u16).to_le_bytes();
+        results::row_key(namespace, &[first_key, &[0], &self.0, user, &user_length])
+    }
+}
+
+/// Tells a repeat from another request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestHash([u8; 16]);
+
+impl RequestHash {
+    /// The hash of an encoded request, or of a part of it.
+    pub fn of(bytes: &[u8]) -> Self {
+        Self(xxh3_128(bytes).to_le_bytes())
+    }
+}
+
+impl Wire for RequestHash {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0);
+    }
+
+    fn get(r: &mut Reader<'_>) -> Option<Self> {
+        let halves = [r.u64()?, r.u64()?].map(u64::to_le_bytes);
+        halves.as_flattened().try_into().ok().map(Self)
+    }
+}
+
+/// The place of one request's result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResultSlot {
+    /// The key in [`results::NAMESPACE`].
+    pub row_key: Vec<u8>,
+    /// The request.
+    pub request: RequestHash,
+}
+wire_struct!(ResultSlot { row_key, request });
+
+/// The versions that a request reports, as a row stores them. 0 stands for none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WrittenVersions {
+    /// They are assigned at the commit, so they are counted back from the row's own version.
+    Before {
+        /// By how many operations each write precedes the row in their batch.
+        distances: Vec<u64>,
+    },
+    /// They are known.
+    Exactly {
+        /// The versions.
+        versions: Vec<u64>,
+    },
+}
+wire_enum!(WrittenVersions { 1 => Before { distances }, 2 => Exactly { versions } });
+
+impl WrittenVersions {
+    /// The versions of the operations at `indexes` of a batch, for the row at `row_index`.
+    pub fn before(row_index: usize, indexes: &[Option<usize>]) -> Self {
+        let distance = |index: &Option<usize>| index.map_or(0, |index| (row_index - index) as u64);
+        Self::Before {
+            distances: indexes.iter().map(distance).collect(),
+        }
+    }
+
+    /// These versions.
+    pub fn exactly(versions: &[Option<u64>]) -> Self {
+        Self::Exactly {
+            versions: versions.iter().map(|it| it.unwrap_or(0)).collect(),
+        }
+    }
+
+    /// The versions, given that of the row. Given the row's index instead, the indexes of a [`Self::Before`].
+    pub fn resolve(&self, row: u64) -> Vec<Option<u64>> {
+        let (Self::Before { distances: numbers } | Self::Exactly { versions: numbers }) = self;
+        let resolve = |&number: &u64| match self {
+            _ if number == 0 => None,
+            Self::Before { .. } => row.checked_sub(number),
+            Self::Exactly { .. } => Some(number),
+        };
+        numbers.iter().map(resolve).collect()
+    }
+}
+
+/// The value of a row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredResult {
+    /// The request.
+    pub request: RequestHash,
+    /// What it has written.
+    pub versions: WrittenVersions,
+    /// The rest of its answer. Empty for a success that has only versions.
+    pub reply: Vec<u8>,
+}
+wire_struct!(StoredResult {
+    request,
+    versions,
+    reply
+});
+
+impl StoredResult {
+    /// The expiry of a result that is written now.
+    pub fn expiry(now_ms: u64) -> Expiry {
+        Expiry::after(IDEMPOTENCY_WINDOW_MS, now_ms)
+    }
+
+    /// The value of the row.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut value = Vec::with_capacity(TYPICAL_VALUE_BYTES + self.reply.len());
+        self.put(&mut value);
+        value
+    }
+
+    /// Reads the value of a row.
+    ///
+    /// # Errors
+    /// It is malformed.
+    pub fn decode(value: &[u8]) -> Result<Self> {
+        let detail = "the stored result of an idempotent request cannot be decoded";
+        Self::from_bytes(value).ok_or_else(|| Error::new(Code::Corruption, detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_bytes() {
+        let key = IdempotencyKey(*b"0123456789abcdef");
+        let row_key = key.row_key(&Caller::UNRESTRICTED, "shop", b"k");
+        assert_eq!(row_key, b"\x04shopk\x000123456789abcdefdefault\x07\0");
+        let mut result = StoredResult {
+            request: RequestHash(*b"0123456789abcdef"),
+            versions: WrittenVersions::before(3, &[Some(0), None, Some(2)]),
+            reply: b"r".to_vec(),
+        };
+        assert_eq!(result.encode(), b"0123456789abcdef\x01\x03\x03\0\x01\x01r");
+        let versions = result.versions.resolve(10);
+        assert_eq!(versions, [Some(7), None, Some(9)]);
+        result.versions = WrittenVersions::exactly(&versions);
+        assert_eq!(result.versions.resolve(500), versions);
+        assert_eq!(result.encode(), b"0123456789abcdef\x02\x03\x07\0\x09\x01r");
+        assert_eq!(StoredResult::decode(&result.encode()), Ok(result));
+    }
+
+    #[test]
+    fn a_key_is_short_printable_text_with_optional_quotes() {
+        assert_eq!(
+            IdempotencyKey::parse(b"\"a b\""),
+            IdempotencyKey::parse(b"a b")
+        );
+        assert!(IdempotencyKey::parse(&[b'a'; 255]).is_ok());
+        for bad in [&b""[..], b"\"\"", b"a\n", b"\xc3\xa4", &[b'a'; 256]] {
+            assert!(IdempotencyKey::parse(bad).is_err(), "{bad:?}");
+        }
+    }
+}
