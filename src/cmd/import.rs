@@ -26,6 +26,7 @@ use firn_import::redis::scan::Record;
 use firn_import::redis::target::Target as _;
 use firn_import::source::ImportFormat;
 use firn_import::text::show_key;
+use firn_import::value_type::ValueType;
 use firn_import::{detect, files, input, legacy};
 use firn_service::redis::{DATABASES, database_name};
 
@@ -57,7 +58,7 @@ use crate::text::{count, escape};
 /// first. Running it again resumes an unfinished copy.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  apt-cache dumpavail | firn import --format deb822 -\n  firn import --format dir /usr/share/doc --prefix doc/\n  firn import people.csv --key id --prefix people/\n  firn import dump.rdb --db all\n  firn import rediss://app@cache.example.com:6380 --check\n  firn import --follow redis://127.0.0.1:6379\n  firn import --from put-read /var/lib/old/data\n  firn export | firn import --format ndjson - --ns copy --server other:8080"
+    after_help = "Examples:\n  apt-cache dumpavail | firn import --format deb822 -\n  firn import --format dir /usr/share/doc --prefix doc/\n  firn import people.csv --key id --prefix people/ --type json\n  firn import dump.rdb --db all\n  firn import rediss://app@cache.example.com:6380 --check\n  firn import --follow redis://127.0.0.1:6379\n  firn import --from put-read /var/lib/old/data\n  firn export | firn import --format ndjson - --ns copy --server other:8080"
 )]
 pub(crate) struct ImportArgs {
     /// Input format [default: detected from the content, the file name and the flags]
@@ -78,6 +79,15 @@ pub(crate) struct ImportArgs {
     /// the default is Package
     #[arg(long = "key", visible_alias = "key-field", value_name = "FIELD")]
     pub(crate) key_field: Option<String>,
+    /// Type to store the values as
+    #[arg(
+        long = "type",
+        value_enum,
+        value_name = "TYPE",
+        default_value_t,
+        conflicts_with = "follow"
+    )]
+    pub(crate) value_type: ValueType,
     /// Redis database to import into --ns, or `all` to import database N into the namespace dbN (rdb, aof and servers)
     /// [default: 0; from a server, all]
     #[arg(long, value_name = "NUMBER")]
@@ -145,12 +155,18 @@ pub(crate) fn run(args: &ImportArgs) -> Result<()> {
         }
     };
     let reads_directory = kind == ImportFormat::Dir || kind.legacy_format().is_some();
+    let may_have_json = !matches!(
+        kind,
+        ImportFormat::Rdb | ImportFormat::Aof | ImportFormat::Deb822
+    );
     let refused = if reads_directory && is_stdin {
         "this format cannot be read from stdin: pass a directory"
     } else if args.repeat.is_some() && kind != ImportFormat::Dir {
         "--repeat requires --format dir"
     } else if args.key_field.is_some() && !kind.has_fields() {
         "--key requires --format csv, json, ndjson or deb822"
+    } else if args.value_type == ValueType::Json && !may_have_json {
+        "--type json cannot be used with --format rdb, aof or deb822"
     } else if args.db.is_some() && !matches!(kind, ImportFormat::Rdb | ImportFormat::Aof) {
         "--db requires --format rdb or aof"
     } else {
@@ -344,6 +360,7 @@ impl<'a> Importer<'a> {
                 let options = Options {
                     key_field: args.key_field.as_deref(),
                     namespace: &args.store.ns,
+                    value_type: args.value_type,
                 };
                 Ok(read::entries(kind, open()?, &options, &mut |entry| {
                     self.on_entry(entry)
@@ -484,6 +501,7 @@ impl<'a> Importer<'a> {
             let advice = "a dry run assumes the server's default; limits.value_bytes raises it";
             return Err(refuse("value_bytes", len, server_limit).advise(advice));
         }
+        args.value_type.convert(&mut entry)?;
         Ok(Some(entry))
     }
 

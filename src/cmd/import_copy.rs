@@ -19,6 +19,7 @@ use firn_import::redis::rdb::Databases;
 use firn_import::redis::scan::{Checkpoint, CopiedKey, Receiver, Record, Scan};
 use firn_import::redis::target::{MAX_EXACT_KEYS, Reason, Target as _};
 use firn_import::text::show_key;
+use firn_import::value_type::ValueType;
 use firn_service::redis::database_name;
 
 use crate::cmd::import::{ImportArgs, Importer, Origin, open_target};
@@ -109,6 +110,11 @@ fn check_flags(args: &ImportArgs) -> Result<()> {
     if args.from.is_some() || args.key_field.is_some() || args.repeat.is_some() {
         return Err(Failure::usage(
             "--format, --key and --repeat require a file or a directory, not a URL",
+        ));
+    }
+    if args.value_type == ValueType::Json {
+        return Err(Failure::usage(
+            "--type json requires a file or a directory: a copy of a server keeps its types",
         ));
     }
     if args.follow.has_follower_flag() {

@@ -254,6 +254,7 @@ fn copy_entries(
     };
     export::run_with_advice(&export, "restore each with --from-ns NAME")?;
     import::run(&ImportArgs {
+        value_type: firn_import::value_type::ValueType::String,
         from: Some(ImportFormat::Dump),
         path: dump.to_owned(),
         prefix: Default::default(),

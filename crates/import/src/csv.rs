@@ -12,7 +12,9 @@ use firn_api::text::push_json_string;
 use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
 use crate::input::{Input, MAX_PLAIN_LINE_BYTES, next_line};
-use crate::messages::note;
+use crate::messages::{note, warn};
+use crate::text::show_key;
+use crate::value_type::{Cell, ValueType};
 
 /// Supported column separators.
 const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
@@ -46,6 +48,42 @@ struct Columns {
     key: usize,
     /// Set only if the columns are exactly `key` and `value`.
     value: Option<usize>,
+    value_type: ValueType,
+    /// For each column, what its cells have become in documents.
+    contents: Vec<Contents>,
+}
+
+/// Finds a column in which a numeric index would miss rows.
+#[derive(Clone, Default)]
+struct Contents {
+    has_numbers: bool,
+    /// The first cell that looks like a number but is text, and the first other text, each with its line.
+    number_as_text: Option<String>,
+    text: Option<String>,
+}
+
+impl Contents {
+    fn add(&mut self, cell: &str, line: u64) -> Cell {
+        let kind = Cell::of(cell);
+        self.has_numbers |= kind == Cell::Number;
+        let example = match kind {
+            Cell::Null | Cell::Number => return kind,
+            Cell::NumberAsText => &mut self.number_as_text,
+            Cell::Text => &mut self.text,
+        };
+        example.get_or_insert_with(|| format!("line {line}: \"{}\"", show_key(cell.as_bytes())));
+        kind
+    }
+
+    fn report(&self, column: &str) {
+        let beside_numbers = self.text.as_ref().filter(|_| self.has_numbers);
+        if let Some(example) = self.number_as_text.as_ref().or(beside_numbers) {
+            warn(format_args!(
+                "{example} in the column {column:?} is stored as text: if the column has numbers, write them like \
+                 -1234.5, and leave missing ones empty"
+            ));
+        }
+    }
 }
 
 /// The column with exactly this name, or else the only one that has it in another case.
@@ -64,7 +102,11 @@ fn position(names: &[String], wanted: &str) -> std::result::Result<Option<usize>
 }
 
 impl Columns {
-    fn of(names: &Row, wanted: Option<&str>) -> std::result::Result<Self, String> {
+    fn of(
+        names: &Row,
+        wanted: Option<&str>,
+        value_type: ValueType,
+    ) -> std::result::Result<Self, String> {
         let names = names.cells().map(std::str::from_utf8);
         let names = names.collect::<std::result::Result<Vec<_>, _>>();
         let names = names.map_err(|_| format!("line 1: {NOT_UTF8}"))?;
@@ -107,10 +149,17 @@ impl Columns {
                 "the columns are {shown}, not just key and value: each row is stored as a JSON object"
             ));
         }
-        Ok(Self { names, key, value })
+        let contents = vec![Contents::default(); names.len()];
+        Ok(Self {
+            names,
+            key,
+            value,
+            value_type,
+            contents,
+        })
     }
 
-    fn entry(&self, row: &Row) -> std::result::Result<Entry, String> {
+    fn entry(&mut self, row: &Row, line: u64) -> std::result::Result<Entry, String> {
         if !row.has_valid_quotes {
             return Err(BAD_QUOTE.into());
         }
@@ -143,11 +192,15 @@ impl Columns {
             return Err(format!("the key column {name:?} is empty"));
         }
         let mut object = Vec::new();
-        for (name, cell) in self.names.iter().zip(cells) {
+        for ((name, cell), contents) in self.names.iter().zip(cells).zip(&mut self.contents) {
             object.push(if object.is_empty() { b'{' } else { b',' });
             push_json_string(&mut object, name);
             object.push(b':');
-            push_json_string(&mut object, cell);
+            let kind = match self.value_type {
+                ValueType::String => Cell::Text,
+                ValueType::Json => contents.add(cell, line),
+            };
+            kind.push(&mut object, cell);
         }
         object.push(b'}');
         Ok(Entry::of(key, object, read))
@@ -251,7 +304,12 @@ impl Row {
     }
 }
 
-pub(crate) fn read(mut input: Input, key: Option<&str>, on_entry: &mut OnEntry<'_>) -> Result<()> {
+pub(crate) fn read(
+    mut input: Input,
+    key: Option<&str>,
+    value_type: ValueType,
+    on_entry: &mut OnEntry<'_>,
+) -> Result<()> {
     let head = input.fill_buf()?;
     // Excel's `sep=` line declares the separator.
     let declared = head.strip_prefix(b"sep=").and_then(<[u8]>::first).copied();
@@ -271,15 +329,18 @@ pub(crate) fn read(mut input: Input, key: Option<&str>, on_entry: &mut OnEntry<'
     if !row.read(&mut input, &mut reader)? {
         return Ok(());
     }
-    let columns = Columns::of(&row, key).map_err(Failure::usage)?;
+    let mut columns = Columns::of(&row, key, value_type).map_err(Failure::usage)?;
     let mut line = reader.line();
     while row.read(&mut input, &mut reader)? {
         // Skip the blank rows that spreadsheets export.
         if row.cells().any(|cell| !cell.trim_ascii().is_empty()) {
-            let entry = columns.entry(&row);
+            let entry = columns.entry(&row, line);
             on_entry(entry.map_err(|detail| Failure::usage(format!("line {line}: {detail}"))))?;
         }
         line = reader.line();
+    }
+    for (name, contents) in columns.names.iter().zip(&columns.contents) {
+        contents.report(name);
     }
     Ok(())
 }

@@ -27,6 +27,7 @@ use crate::input::{self, Input};
 use crate::line::EntryParser;
 use crate::messages::{note, warn};
 use crate::text::{json_error, show_key};
+use crate::value_type::ValueType;
 
 /// Maximum size of a field name or value.
 const MAX_BYTES: usize = input::MAX_LINE_BYTES;
@@ -93,6 +94,7 @@ fn response_of(head: &[u8], has_key: bool) -> Option<Response> {
 pub(crate) fn read(
     input: Input,
     key: Option<&str>,
+    value_type: ValueType,
     parser: &mut EntryParser<'_>,
     on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
@@ -138,7 +140,11 @@ pub(crate) fn read(
             let (mut buffered, mut bytes) = (Vec::new(), 0);
             tokenizer.each(b'}', &mut |name, value| {
                 let read = (name.len() + value.len()) as u64;
-                let pair = stored_bytes(&name).and_then(|key| Ok((key, stored_bytes(&value)?)));
+                let value = match value_type {
+                    ValueType::String => stored_bytes(&value),
+                    ValueType::Json => Ok(value),
+                };
+                let pair = stored_bytes(&name).and_then(|key| Ok((key, value?)));
                 buffered.push(pair.map(|(key, value)| Entry::of(key, value, read)));
                 bytes += read;
                 if bytes > LINE_BYTES {

@@ -4,8 +4,8 @@
 //! older servers. [`redis`] has the files and the replication of Redis. This crate opens no store: the caller does.
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `error`, `text`, `messages`,
-//! `files`, `input`, `entry`, `dump`, `legacy`, `source`, `line`, `document`, `csv`, `deb822`, `mdb_dump`, `ndjson`,
-//! `redis`, `tsv`, `detect`, `read`.
+//! `files`, `input`, `entry`, `dump`, `legacy`, `source`, `value_type`, `line`, `document`, `csv`, `deb822`,
+//! `mdb_dump`, `ndjson`, `redis`, `tsv`, `detect`, `read`.
 #![deny(missing_docs)]
 
 mod csv;
@@ -27,3 +27,4 @@ pub mod redis;
 pub mod source;
 pub mod text;
 mod tsv;
+pub mod value_type;

@@ -14,6 +14,7 @@ use crate::ndjson::ndjson;
 use crate::redis::rdb;
 use crate::source::ImportFormat;
 use crate::tsv;
+use crate::value_type::ValueType;
 
 /// The default key field of a deb822 stanza (a record in a Debian control file).
 const KEY_FIELD: &str = "Package";
@@ -25,6 +26,8 @@ pub struct Options<'a> {
     pub key_field: Option<&'a str>,
     /// The namespace that the entries are imported into.
     pub namespace: &'a str,
+    /// The type to which the caller [converts](ValueType::convert) the values.
+    pub value_type: ValueType,
 }
 
 /// Calls `each` with every entry of `input`. Directories are read with [`crate::files::walk`] or
@@ -63,8 +66,10 @@ pub fn entries(
         ImportFormat::Deb822 => deb822(input, key.unwrap_or(KEY_FIELD), &mut on_entry),
         ImportFormat::Ndjson => ndjson(input, key, &mut parser, &mut on_entry),
         ImportFormat::Dump => read_dump(input, &mut on_entry),
-        ImportFormat::Json => document::read(input, key, &mut parser, &mut on_entry),
-        ImportFormat::Csv => csv::read(input, key, &mut on_entry),
+        ImportFormat::Json => {
+            document::read(input, key, options.value_type, &mut parser, &mut on_entry)
+        }
+        ImportFormat::Csv => csv::read(input, key, options.value_type, &mut on_entry),
         ImportFormat::MdbDump => mdb_dump::read(input, &mut on_entry),
         _ => tsv::lines(input, &mut on_entry),
     };

@@ -357,3 +357,57 @@ fn redis_values_are_imported() {
 fn import_code(file: &[u8]) -> i32 {
     import("rdb", &[], file).0.code
 }
+
+#[test]
+fn rows_become_documents_with_their_numbers() {
+    let documents = |kind: &str, key: &[&str], input: &str, expected: &str| {
+        let test_dir = TestDir::new();
+        let args = [
+            "import",
+            "--type",
+            "json",
+            "--data-dir",
+            "d",
+            "--format",
+            kind,
+        ];
+        let output = test_dir.run_with(&[&args, key].concat(), input.as_bytes());
+        assert_eq!(output.code, 0, "{output:?}");
+        let exported = test_dir.run(&["export", "--data-dir", "d"]).stdout;
+        let line = exported.split(|byte| *byte == b'\n').next().unwrap();
+        let entry: serde_json::Value = serde_json::from_slice(line).unwrap();
+        assert_eq!(entry["type"], "ReJSON-RL");
+        assert_eq!(entry["value"], expected);
+        output.stderr
+    };
+    let by_id = ["--key", "id"];
+    let row = r#"{"id":1,"n":123456789012345678901234567890.10,"s":"2"}"#;
+    documents("ndjson", &by_id, row, row);
+    documents("json", &by_id, &format!("[{row}]"), row);
+    documents("lines", &[], &format!("k\t{row}"), row);
+    documents("json", &[], r#"{"k":"2"}"#, r#""2""#);
+    let warnings = documents(
+        "csv",
+        &by_id,
+        "id;a;b;c;d;e;f;g\n1;-0.50;\"2E3\";007;;1,5;1e999;true\n2;n/a;;;;;;\n",
+        r#"{"id":1,"a":-0.50,"b":2E3,"c":"007","d":null,"e":"1,5","f":"1e999","g":"true"}"#,
+    );
+    for warning in [
+        r#"line 2: "1,5" in the column "e""#,
+        r#"line 3: "n/a" in the column "a""#,
+    ] {
+        assert!(warnings.contains(warning), "{warnings}");
+    }
+    refuses(
+        "lines",
+        &["--type", "json"],
+        b"k\tplain",
+        "key k: the value is not a JSON document",
+    );
+    refuses(
+        "deb822",
+        &["--type", "json"],
+        b"",
+        "--type json cannot be used",
+    );
+}
