@@ -903,9 +903,16 @@ impl Db {
         Watch::open(self.core(), options)
     }
 
+    /// Like [`Db::watch`], but changes that have left the memory of a cluster node are read from its external log. So
+    /// any step may wait for the disk, as it may in a database with its own WAL.
+    #[doc(hidden)]
+    pub fn watch_retained(&self, options: WatchOptions) -> Result<Watch> {
+        Watch::open_retained(self.core(), options)
+    }
+
     /// Opens an unfiltered, [internal](Watch::internal) watch that may get a record without events in place of a batch
     /// that only copies keys from another database. Copies therefore do not shorten its history. Version 0 stands for
-    /// the oldest that is retained.
+    /// the oldest that is retained. It reaches as far back as [`Db::watch_retained`].
     ///
     /// Errors: as for [`Db::watch`], but only its first step reports that a version is too old.
     #[doc(hidden)]

@@ -735,6 +735,11 @@ impl<'a> Command<'a> {
         u16::try_from(format_version).ok()
     }
 
+    /// The encoded writes.
+    pub(crate) fn writes(&self) -> &[&'a [u8]] {
+        &self.writes
+    }
+
     /// Parses the writes.
     pub(crate) fn parse(&self) -> Result<Vec<Logged<'a>>, DecodeError> {
         self.writes

@@ -3,6 +3,7 @@
 //! ```text
 //! HOME                 the node ID, and which subdirectory is the current state
 //! raft/                the Raft log (see `log_store`)
+//! change-index/        which changes the log has caused, for watches (see `change_index`)
 //! state-000001/        the engine's directory
 //! snapshots/3-1200/    an outgoing snapshot: hard links to the engine's files
 //! incoming/            a snapshot being received (see `transfer`)
@@ -398,6 +399,20 @@ impl DataDir {
     /// The directory of the Raft log.
     pub fn log_dir(&self) -> PathBuf {
         self.root.join(LOG_DIR)
+    }
+
+    /// The scratch directory of the index of changes.
+    pub(crate) fn change_index_dir(&self) -> PathBuf {
+        self.root.join("change-index")
+    }
+
+    /// Removes the index of changes, which must not be in use.
+    pub(crate) fn remove_change_index(&self) -> Result<()> {
+        let dir = self.change_index_dir();
+        if self.fs.exists(&dir)? {
+            ScratchDir::resume(&self.fs, &dir)?.remove()?;
+        }
+        Ok(())
     }
 
     /// The directory of the current state.

@@ -7,7 +7,8 @@
 //! Fewer entries are purged then, and the next snapshot follows once the log has grown by that fraction again.
 //!
 //! A fixed number of entries is retained behind the snapshot, so that a follower that was briefly down does not need a
-//! snapshot. If the log exceeds its budget, only as many are retained as fit in half of it.
+//! snapshot. So are the entries from which watches may resume. If the log exceeds its budget, only as many are retained
+//! as fit in half of it.
 //!
 //! Entries that a catching-up follower needs are retained in any case. Otherwise, under load, the entries after each
 //! snapshot would be purged before the follower had installed it, and it would receive snapshots forever. This
@@ -44,7 +45,10 @@ struct Progress {
 #[derive(Debug)]
 pub(crate) struct LogRetention {
     bytes: u64,
-    kept_entries: u64,
+    /// If set, exactly this many entries are retained, whatever watches need.
+    kept_entries: Option<u64>,
+    /// The first entry that watches may need.
+    pub(crate) watched_from: Option<u64>,
     /// The next snapshot is allowed once the log's count of appended bytes reaches this value.
     next_snapshot_at: u64,
     followers: BTreeMap<NodeId, Progress>,
@@ -54,7 +58,8 @@ impl LogRetention {
     pub(crate) fn new(bytes: u64, kept_entries: Option<u64>) -> Self {
         Self {
             bytes,
-            kept_entries: kept_entries.unwrap_or(RETAINED_ENTRIES),
+            kept_entries,
+            watched_from: None,
             next_snapshot_at: 0,
             followers: BTreeMap::new(),
         }
@@ -119,7 +124,10 @@ impl LogRetention {
         needed_after: u64,
         retention_boundary: impl FnOnce(u64, u64) -> Option<u64>,
     ) -> u64 {
-        let mut upto = snapshot.saturating_sub(self.kept_entries);
+        let mut upto = snapshot.saturating_sub(self.kept_entries.unwrap_or(RETAINED_ENTRIES));
+        if let (None, Some(first)) = (self.kept_entries, self.watched_from) {
+            upto = upto.min(first.saturating_sub(1));
+        }
         if log.used_bytes > self.bytes
             && let Some(beyond) = retention_boundary(self.bytes / 2, upto)
         {
@@ -167,6 +175,21 @@ mod tests {
             budget.needed_after(&BTreeMap::new(), &BTreeMap::new(), 0),
             u64::MAX
         );
+    }
+
+    #[test]
+    fn entries_are_retained_for_watches_within_the_budget() {
+        let mut budget = LogRetention::new(800, None);
+        budget.watched_from = Some(100);
+        let upto = |used_bytes| {
+            let log = LogStats {
+                used_bytes,
+                ..LogStats::default()
+            };
+            budget.purge_upto(&log, 50_000, u64::MAX, |_, _| Some(300))
+        };
+        assert_eq!(upto(800), 99);
+        assert_eq!(upto(801), 300);
     }
 
     #[test]

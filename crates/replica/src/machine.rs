@@ -39,10 +39,11 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use firn_engine::batch::Requirement;
+use firn_engine::feed::Committed;
 use firn_engine::version::edit::Applied;
 use firn_engine::version::set::VersionSet;
 use firn_engine::{
-    Applier, Db, ExternalLog, Options, PinnedView, ScanOptions, formats, verify_dir,
+    Applier, Db, ExternalLog, Options, PinnedView, ScanOptions, SeqNo, formats, verify_dir,
 };
 use firn_io::Env;
 use firn_io::codec::{Reader, put_bytes, put_u8};
@@ -53,6 +54,7 @@ use tokio::sync::{OnceCell, oneshot};
 use tokio::time::sleep;
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::change_index::ChangeIndex;
 use crate::codec::{decode_all, get_option, put_option};
 use crate::command::{Command, is_comparison_marker};
 use crate::condition_keys;
@@ -92,6 +94,8 @@ pub(crate) struct LogLink {
     store: OnceLock<LogStore>,
     /// The receipts as of the last applied entry. They change only under the engine's commit lock.
     receipts: Mutex<Receipts>,
+    /// Set if the node runs, and retains changes.
+    change_index: OnceLock<Arc<ChangeIndex>>,
 }
 
 impl fmt::Debug for LogLink {
@@ -115,7 +119,11 @@ impl ExternalLog for LogLink {
         }
         // Nothing is applied, and so nothing flushed, before the log is open.
         let store = self.store.get();
-        store.map_or(Ok(()), |store| store.sync_to(index))
+        store.map_or(Ok(()), |store| store.sync_to(index))?;
+        if let Some(change_index) = self.change_index.get() {
+            change_index.save(index);
+        }
+        Ok(())
     }
 
     fn flushed(&self, _applied: Applied) {
@@ -123,6 +131,9 @@ impl ExternalLog for LogLink {
     }
 
     fn state_to_flush(&self, owner: &Arc<[u8]>) -> Arc<[u8]> {
+        if let Some(change_index) = self.change_index.get() {
+            change_index.rotate();
+        }
         let receipts = self.receipts.lock();
         if receipts.is_unused() {
             return Arc::clone(owner);
@@ -131,6 +142,17 @@ impl ExternalLog for LogLink {
         put_bytes(&mut out, &receipts.to_bytes());
         out.extend_from_slice(split_receipts(owner).1);
         out.into()
+    }
+
+    fn oldest_change(&self) -> Option<SeqNo> {
+        Some(self.change_index.get()?.oldest())
+    }
+
+    fn read_changes(&self, from: SeqNo, skips_copies: bool) -> firn_io::Result<Vec<Committed>> {
+        match self.change_index.get() {
+            Some(change_index) => change_index.read(from, skips_copies),
+            None => Ok(Vec::new()),
+        }
     }
 }
 
@@ -494,6 +516,34 @@ impl StateMachine {
         }
         self.shared.link.set_log(log.clone());
         Ok(log)
+    }
+
+    /// Lets watches read `log`, unless the options retain no changes. Call it before an entry is applied.
+    pub(crate) fn open_change_index(&self, log: &LogStore) {
+        let Shared {
+            env, options, link, ..
+        } = &*self.shared;
+        let data_dir = self.shared.opened.lock().data_dir.clone();
+        if options.changefeed_bytes == 0 {
+            // A leftover costs only space, and the next start removes it.
+            let _ = data_dir.remove_change_index();
+            return;
+        }
+        let flushed = self.db().last_seqno();
+        let open = || {
+            Arc::new(ChangeIndex::open(
+                &env.fs,
+                &data_dir,
+                options,
+                log.clone(),
+                flushed,
+            ))
+        };
+        link.change_index.get_or_init(open);
+    }
+
+    pub(crate) fn change_index(&self) -> Option<&Arc<ChangeIndex>> {
+        self.shared.link.change_index.get()
     }
 
     /// The current database, for reads. Installing a snapshot replaces it.
@@ -996,6 +1046,9 @@ impl StateMachine {
             opened.marked_view = None;
             opened.term_starts.clear();
         }
+        if let Some(change_index) = self.change_index() {
+            change_index.restart_after(state.db.last_seqno());
+        }
         let engine_listener = shared.engine_listener.lock();
         if let Some(listener) = &*engine_listener {
             state.db.set_listener(Arc::clone(listener));
@@ -1086,7 +1139,11 @@ impl StateMachine {
 
     /// Closes the engine, limiting the time spent flushing.
     pub(crate) fn close(&self, time_limit: Duration) -> Result<()> {
-        Ok(self.shared.db.load().close_within(time_limit)?)
+        let closed = self.shared.db.load().close_within(time_limit);
+        if let Some(change_index) = self.change_index() {
+            change_index.close();
+        }
+        Ok(closed?)
     }
 }
 
@@ -1107,13 +1164,8 @@ fn apply(
         Payload::Command(bytes) => {
             let command = Command::decode(bytes)?;
             let Some(format_version) = command.upgrade_target() else {
-                let outcomes = apply_writes(
-                    applier,
-                    &shared.fence,
-                    &shared.link.receipts,
-                    position,
-                    &command,
-                )?;
+                let outcomes =
+                    apply_writes(applier, &shared.fence, &shared.link, position, &command)?;
                 if command.is_flush_marker() {
                     applier.flush_soon()?;
                 }
@@ -1151,13 +1203,13 @@ fn unobserved_conditions(entry: &Entry) -> Vec<Requirement> {
 pub(crate) fn apply_writes(
     applier: &Applier,
     fence: &Fence,
-    receipts: &Mutex<Receipts>,
+    link: &LogLink,
     position: Applied,
     command: &Command<'_>,
 ) -> Result<Vec<Outcome>> {
     let (writes, before) = (command.parse()?, fence.last_state());
     let (outcomes, _publishing) = applier.apply_with(position, command.time_ms, None, |entry| {
-        let mut receipts = receipts.lock();
+        let mut receipts = link.receipts.lock();
         receipts.sweep(entry.time_ms());
         let state = before.clone();
         let mut shard = ShardApplier {
@@ -1166,6 +1218,7 @@ pub(crate) fn apply_writes(
             observations: &[],
         };
         let mut outcomes = Vec::with_capacity(writes.len());
+        let mut record_counts = Vec::with_capacity(writes.len());
         for write in &writes {
             shard.observations = &write.observations;
             let mut apply = || match write.parsed.change() {
@@ -1177,6 +1230,15 @@ pub(crate) fn apply_writes(
                 Some(Label::Try(id)) => receipts.apply(id, apply)?,
                 Some(Label::Settle(id)) => receipts.settle(id),
             });
+            record_counts.push(shard.entry.records().len());
+        }
+        if let Some(change_index) = link.change_index.get() {
+            change_index.add(
+                log_id(position),
+                shard.entry,
+                command.writes(),
+                &record_counts,
+            );
         }
         let is_changed = shard.state.as_ref().map(Arc::as_ptr) != before.as_ref().map(Arc::as_ptr);
         Ok((outcomes, is_changed.then(|| fence.publish(shard.state))))

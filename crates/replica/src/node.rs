@@ -94,6 +94,7 @@ use crate::types::{LogId, Member, NodeId, Vote};
 mod address_update;
 mod admission;
 mod comparison;
+mod contact;
 mod disk_health;
 mod disk_space;
 mod format_version;
@@ -260,6 +261,7 @@ struct Inner {
     disk_space: DiskSpace,
     disk_monitor: DiskMonitor,
     handover: Handover,
+    contact: contact::Contact,
     history: History,
     comparison: Comparison,
     counters: Counters,

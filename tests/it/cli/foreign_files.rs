@@ -365,7 +365,8 @@ fn foreign_directories_with_scratch_names_stay() {
         scratch_files,
         [
             "data.backup-1/FIRN-SCRATCH",
-            "data/backup-spool/FIRN-SCRATCH"
+            "data/backup-spool/FIRN-SCRATCH",
+            "data/change-index/FIRN-SCRATCH"
         ]
     );
 }

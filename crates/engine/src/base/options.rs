@@ -121,7 +121,7 @@ pub struct Options {
     /// Bytes of WAL retained for the changefeed beyond what recovery needs, so that a watch can resume after a
     /// disconnect or a restart. Default: 0; the server uses 64 MiB.
     ///
-    /// On a cluster node this is the size of the in-memory history instead. It is at most 1/16 of
+    /// A cluster node retains its replicated log instead, and keeps the newest changes in memory: at most 1/16 of
     /// [`Self::memory_bytes`], and at least 1/64 of it or 8 MiB, whichever is smaller.
     pub changefeed_bytes: u64,
     /// How long a full WAL segment is retained for the changefeed, within [`Self::changefeed_bytes`]. Checked after

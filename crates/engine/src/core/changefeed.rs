@@ -9,9 +9,9 @@
 //! bounded in total by the retained WAL, and writers never wait for watches.
 //!
 //! A database with an external log ([`crate::state_machine`]) has no segments. It keeps the newest batches in memory as
-//! they are applied ([`RecordBuffer`]), up to the configured changefeed size; a watch further behind is too old. An
-//! applied batch is durable on a quorum and has the same versions on every replica, so a watch can resume on another
-//! node. After a restart only batches applied since then are available. Batches that only copy keys from another
+//! they are applied ([`RecordBuffer`]). A watch further behind is too old, unless it may
+//! [ask the log's owner](crate::ExternalLog::read_changes). An applied batch is durable on a quorum and has the same
+//! versions on every replica, so a watch can resume on another node. Batches that only copy keys from another
 //! database are no changes to most watches, and must not push out those that are. So the buffer keeps as many bytes of
 //! older records as it has copies, and only a watch that skips copies reads those.
 //!
@@ -121,7 +121,7 @@ pub struct Committed {
 
 impl Committed {
     /// A record of versions without changes.
-    pub(crate) fn span(first: SeqNo, last: SeqNo) -> Self {
+    pub fn span(first: SeqNo, last: SeqNo) -> Self {
         let payload = [first.0.to_le_bytes(), last.0.to_le_bytes()].concat();
         Self {
             first,

@@ -17,6 +17,7 @@
 //! [`Watch`] documents the guarantees and errors. With an external (replicated) log, a watch returns the applied
 //! batches, which are already durable in that log. [`crate::core::changefeed`] keeps the newest of them in memory.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -27,8 +28,11 @@ use crate::base::batch::{BatchReader, Operations, WriteBatch};
 use crate::base::error::{Error, Result};
 use crate::base::event::WatchStats;
 use crate::base::key::{Kind, NamespaceId, SeqNo, prefix_end};
-use crate::core::changefeed::{Committed, DropRecord, KeptChanges, RetentionHold, Ring, WakeFn};
+use crate::core::changefeed::{
+    Committed, DropRecord, KeptChanges, RecordBuffer, RetentionHold, Ring, WakeFn,
+};
 use crate::core::{Core, RECORD_BATCH, RECORD_DROP, RECORD_SPAN};
+use crate::state_machine::state::External;
 
 /// Maximum size of the records in the ring buffer, in bytes.
 const RING_BYTES: usize = 8 << 20;
@@ -411,6 +415,8 @@ pub struct Watch {
     skips_copies: bool,
     /// Has the records that match and have left the history of an external log.
     kept: Option<Arc<KeptChanges>>,
+    /// Set if the watch may read an external log. Has the next records that were read from it.
+    read_ahead: Option<VecDeque<Committed>>,
 }
 
 /// The position of a watch in the log, for [`Watch::seek`].
@@ -475,7 +481,59 @@ impl Watch {
             is_internal: false,
             skips_copies: false,
             kept: None,
+            read_ahead: None,
         })
+    }
+
+    /// See [`Db::watch_retained`](crate::Db::watch_retained).
+    pub(crate) fn open_retained(core: &Arc<Core>, mut options: WatchOptions) -> Result<Self> {
+        let Some(external) = &core.external else {
+            return Self::open(core, options);
+        };
+        let from = options.from.take().map(|from| from.max(SeqNo(1)));
+        let mut watch = Self::open(core, options)?;
+        if let Some(from) = from {
+            let oldest = watch.oldest_retained(external);
+            if from < oldest {
+                core.observer.counters.watch_too_old.add(1);
+                return Err(Error::WatchTooOld {
+                    wanted: from.0,
+                    oldest: oldest.0,
+                });
+            }
+        }
+        watch.start_in_external_log(from)?;
+        Ok(watch)
+    }
+
+    /// The oldest version that this watch finds in memory or in the external log.
+    fn oldest_retained(&self, external: &External) -> SeqNo {
+        let in_memory = self.oldest_in(&external.history.lock());
+        let in_log = external.log.oldest_change();
+        in_log.map_or(in_memory, |in_log| in_log.min(in_memory))
+    }
+
+    fn oldest_in(&self, history: &RecordBuffer) -> SeqNo {
+        if self.skips_copies {
+            history.first_without_copies()
+        } else {
+            history.first()
+        }
+    }
+
+    /// Moves a new watch to `from`, and lets it read the external log. Fails if that version is in the future.
+    fn start_in_external_log(&mut self, from: Option<SeqNo>) -> Result<()> {
+        self.read_ahead = Some(VecDeque::new());
+        let next = from.unwrap_or(self.next);
+        // Readers see the versions of an entry just before the history has them.
+        if next.0 > self.core.snapshots.published().0 + 1 {
+            self.core.locate(from)?;
+        }
+        self.seek(WatchPosition {
+            next,
+            ..self.tell()
+        });
+        Ok(())
     }
 
     /// See [`Db::watch_without_copies`](crate::Db::watch_without_copies).
@@ -489,17 +547,11 @@ impl Watch {
         };
         let mut watch = Self::open(core, WatchOptions::default())?.internal();
         watch.skips_copies = true;
-        let next = match from {
-            Some(SeqNo::ZERO) => external.history.lock().first_without_copies(),
-            from => from.unwrap_or(watch.next),
+        let from = match from {
+            Some(SeqNo::ZERO) => Some(watch.oldest_retained(external)),
+            from => from,
         };
-        if next > watch.next {
-            core.locate(from)?;
-        }
-        watch.seek(WatchPosition {
-            next,
-            ..watch.tell()
-        });
+        watch.start_in_external_log(from)?;
         Ok(watch)
     }
 
@@ -605,6 +657,7 @@ impl Watch {
             is_internal: false,
             skips_copies: false,
             kept: None,
+            read_ahead: None,
         };
         watch.internal()
     }
@@ -697,6 +750,34 @@ impl Watch {
         if let Some(tail) = &mut self.segment_reader {
             tail.rest();
         }
+        if let Some(records) = &mut self.read_ahead {
+            *records = VecDeque::new();
+        }
+    }
+
+    /// The record that holds the next operation, which precedes `in_memory`, the first version of the history.
+    fn fetch_from_external_log(&mut self, in_memory: SeqNo) -> Result<Arc<Committed>> {
+        let next = self.next;
+        let too_old = |oldest: SeqNo| Error::WatchTooOld {
+            wanted: next.0,
+            oldest: oldest.0,
+        };
+        let (Some(external), Some(records)) = (&self.core.external, &mut self.read_ahead) else {
+            return Err(too_old(in_memory));
+        };
+        let has_next = |record: &Committed| (record.first..=record.last).contains(&next);
+        if !records.front().is_some_and(has_next) {
+            *records = external.log.read_changes(next, self.skips_copies)?.into();
+        }
+        let Some(record) = records.pop_front().filter(has_next) else {
+            let in_log = external.log.oldest_change();
+            let in_log = in_log.filter(|oldest| next < *oldest && *oldest < in_memory);
+            return Err(too_old(in_log.unwrap_or(in_memory)));
+        };
+        let feed = &self.core.feed;
+        Ok(feed
+            .large(record.first)
+            .unwrap_or_else(|| feed.share(record)))
     }
 
     /// The record that holds the next operation, if it is durable.
@@ -705,19 +786,15 @@ impl Watch {
         core.check_open()?;
         if let Some(external) = &core.external {
             let history = external.history.lock();
-            let oldest = if self.skips_copies {
-                history.first_without_copies()
-            } else {
-                history.first()
-            };
-            if self.next >= oldest {
+            let in_memory = self.oldest_in(&history);
+            if self.next >= in_memory {
                 return Ok(history.get(self.next));
             }
-            let kept = self.kept.as_ref().and_then(|kept| kept.get(self.next));
-            return kept.map(Some).ok_or(Error::WatchTooOld {
-                wanted: self.next.0,
-                oldest: oldest.0,
-            });
+            drop(history);
+            if let Some(kept) = self.kept.as_ref().and_then(|kept| kept.get(self.next)) {
+                return Ok(Some(kept));
+            }
+            return self.fetch_from_external_log(in_memory).map(Some);
         }
         let log = core.log()?;
         let durable = core.feed.durable();

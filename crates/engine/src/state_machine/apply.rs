@@ -119,6 +119,18 @@ impl EntryWriter<'_> {
             .extend(self.feed_batches.last().map(|batch| batch.first));
     }
 
+    /// The records that this entry has added to the changefeed so far.
+    #[inline]
+    pub fn records(&self) -> &[Committed] {
+        &self.feed_batches
+    }
+
+    /// Whether one of these records was [marked as a copy](Self::mark_as_copy).
+    #[inline]
+    pub fn is_copy(&self, record: &Committed) -> bool {
+        self.copies.contains(&record.first)
+    }
+
     /// Leaves the versions up to `last` unused, so that the next write gets a higher one. The changefeed has a record
     /// for them. Requires format version [`SHARDED`](crate::base::formats::SHARDED).
     pub fn skip_versions_to(&mut self, last: SeqNo) {

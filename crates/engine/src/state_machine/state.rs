@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{NamespaceId, SeqNo};
-use crate::core::changefeed::RecordBuffer;
+use crate::core::changefeed::{Committed, RecordBuffer};
 use crate::tree::version::edit::Applied;
 use crate::tree::version::set::VersionSet;
 use crate::tree::{BlobSlot, Immutable, TableSlot, Tree};
@@ -37,6 +37,17 @@ pub trait ExternalLog: Send + Sync + std::fmt::Debug {
     /// use the database.
     fn state_to_flush(&self, owner: &Arc<[u8]>) -> Arc<[u8]> {
         Arc::clone(owner)
+    }
+    /// The version from which [`read_changes`](Self::read_changes) has all applied changes. Must not block.
+    fn oldest_change(&self) -> Option<SeqNo> {
+        None
+    }
+    /// Some consecutive records of the changefeed, the first of which has the version `from`. Empty if the log no
+    /// longer has that version. A batch that only copies keys is a span with `skips_copies`, and is missing otherwise.
+    /// May read from disk.
+    fn read_changes(&self, from: SeqNo, skips_copies: bool) -> firn_io::Result<Vec<Committed>> {
+        let _ = (from, skips_copies);
+        Ok(Vec::new())
     }
 }
 

@@ -110,6 +110,7 @@ impl DataDir {
             empty_dir(fs, &root.join(data_dir.state_name(state)), is_engine_name)?;
         }
         data_dir.remove_snapshots()?;
+        data_dir.remove_change_index()?;
         let next_state = data_dir.state_name(data_dir.state + 1);
         let incoming = data_dir.incoming();
         for dir in [

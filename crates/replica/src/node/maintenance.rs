@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use firn_io::exec::Priority;
 use tokio::time::{sleep, timeout};
 
+use crate::change_index::Trimmed;
 use crate::log_retention::LogRetention;
 use crate::node::monitoring::{MAINTENANCE, SNAPSHOT_SEND};
 use crate::node::{Inner, MAINTENANCE_INTERVAL, NO_TERM};
@@ -90,6 +92,24 @@ fn report_snapshot_transfers(inner: &Inner, transfers: &SnapshotTransfers) {
     }
 }
 
+/// Forgets the changes that are no longer retained for watches, and has their files removed in the background.
+fn trim_change_index(inner: &Inner) -> Trimmed {
+    let Some(change_index) = inner.machine.change_index() else {
+        return Trimmed::default();
+    };
+    let trimmed = change_index.trim(inner.time_ms());
+    if trimmed.has_unused_files {
+        let change_index = Arc::clone(change_index);
+        let remove = move || change_index.remove_unused_files();
+        inner
+            .node_env
+            .env
+            .exec
+            .submit(Priority::Medium, Box::new(remove));
+    }
+    trimmed
+}
+
 /// Maintenance task: keeps the log within its budget and completes interrupted membership changes.
 pub(super) async fn run_maintenance(
     inner: Arc<Inner>,
@@ -118,14 +138,17 @@ pub(super) async fn run_maintenance(
         }
         let removed = inner.snapshot_receiver.remove_abandoned().await;
         let removed = removed.map_err(|error| format!("cannot remove a partial snapshot: {error}"));
-        inner.record_run(MAINTENANCE, &removed);
+        // Read first: the index has an ended frame for every change up to this point.
+        let snapshot = inner.machine.purge_point();
+        let trimmed = trim_change_index(&inner);
+        retention.watched_from = trimmed.first_index;
+        inner.record_run(MAINTENANCE, &trimmed.failure.map_or(removed, Err));
         report_snapshot_transfers(&inner, &snapshot_transfers);
         rounds = rounds.wrapping_add(1);
         if rounds.is_multiple_of(SPACE_ROUNDS) {
             inner.reclaim_space().await;
         }
         let applied = inner.machine.applied().map_or(0, |id| id.index);
-        let snapshot = inner.machine.purge_point();
         let snapshot = snapshot.and_then(|meta| meta.last).map_or(0, |id| id.index);
         let has_grown = applied.saturating_sub(snapshot) > 1;
         let log = inner.log.stats();

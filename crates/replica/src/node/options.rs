@@ -32,7 +32,7 @@ pub struct NodeOptions {
     /// Log size in bytes above which the node takes a snapshot and purges old entries. Default: 256 MiB.
     pub log_bytes: u64,
     /// Number of entries retained behind the snapshot. Fewer are retained if the log exceeds `log_bytes`. Default
-    /// (`None`): 10,000.
+    /// (`None`): 10,000, or more if watches may need them.
     pub kept_entries: Option<u64>,
     /// Timeout for a write or read, including retries. Default: 10 s.
     pub request_timeout: Duration,

@@ -14,6 +14,7 @@ use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
 use crate::machine::{LogLink, StateMachine};
 use crate::node::comparison::{Comparison, compare_replicas};
+use crate::node::contact::Contact;
 use crate::node::disk_health::{DiskMonitor, monitor_disk_health};
 use crate::node::disk_space::{self, DiskSpace};
 use crate::node::handover::Handover;
@@ -102,6 +103,7 @@ impl Node {
         // drift.
         let started = LocalInstant::of(process.as_ref());
         let log = machine.open_log(node_env.log_env.clone(), options.id, &options.log)?;
+        machine.open_change_index(&log);
         let had_leader = log
             .vote()
             .is_some_and(|vote| vote.committed && vote.node != options.id);
@@ -188,6 +190,7 @@ impl Node {
                 disk_space: DiskSpace::default(),
                 disk_monitor: DiskMonitor::default(),
                 handover: Handover::default(),
+                contact: Contact::default(),
                 history,
                 comparison: Comparison::default(),
                 counters: Counters::default(),

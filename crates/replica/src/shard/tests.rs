@@ -61,9 +61,8 @@ impl Shard {
         let (bytes, index) = (builder.finish(), self.index + 1);
         self.index = index;
         let (position, command) = (Applied { term: 1, index }, Command::decode(&bytes).unwrap());
-        let receipts = parking_lot::Mutex::default();
-        let outcomes =
-            apply_writes(&self.applier, &self.fence, &receipts, position, &command).unwrap();
+        let link = LogLink::default();
+        let outcomes = apply_writes(&self.applier, &self.fence, &link, position, &command).unwrap();
         let loaded = ShardState::load(&self.db).unwrap();
         assert_eq!(loaded.as_ref(), self.fence.last_state().as_deref());
         outcomes

@@ -275,7 +275,7 @@ settings! {
         dialects.value_bytes bytes;
     "changefeed.bytes" "FIRN_CHANGEFEED_BYTES" "--changefeed-bytes" "SIZE" "64MiB"
         "Size of the log retained so that watches can resume, beyond what recovery needs. 0 retains none. In a \
-         cluster, changes are retained in memory, up to 1/16 of the memory setting."
+         cluster, at most half of cluster.log_bytes is certain to be retained."
         changefeed_bytes bytes;
     "changefeed.age" "FIRN_CHANGEFEED_AGE" "--changefeed-age" "DURATION" "10m"
         "Maximum age of the log retained for watches, within changefeed.bytes."

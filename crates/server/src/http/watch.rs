@@ -6,6 +6,7 @@
 //! | | NDJSON | SSE |
 //! |---|---|---|
 //! | at the start, and each `heartbeat` without changes | `{"progress":12}` | a comment and `id: 12` without data: sets `Last-Event-ID`, fires no event |
+//! | shards are unreachable, or have returned | the same, with any `unreachable_shards` | `event: progress`, that data |
 //! | the server stops | `{"end":true,"progress":12}` | `event: end`, the same data |
 //! | the feed failed | `{"error":{..problem..}}` | `event: failed`, the same data |
 //!
@@ -57,6 +58,7 @@ pub(crate) async fn get(
         "all_ns",
         "start",
         "end",
+        "include_end",
         "prefix",
         "from",
         "token",
@@ -89,6 +91,7 @@ pub(crate) async fn get(
         out: if sse { SSE_BEGIN.to_vec() } else { Vec::new() },
         reservations: Reservations::default(),
         sse,
+        had_unreachable_shards: false,
         enc: params.enc()?,
         keys_only: params.flag("keys_only")?,
         path: parts.uri.path().into(),
@@ -162,6 +165,8 @@ struct Renderer {
     reservations: Reservations,
     client: WatchClient,
     sse: bool,
+    /// Whether the last progress report named any.
+    had_unreachable_shards: bool,
     enc: Enc,
     keys_only: bool,
     path: Box<str>,
@@ -320,7 +325,14 @@ impl StreamEncoder for Renderer {
     type Chunk = Bytes;
 
     fn progress(&mut self, progress: Progress<'_>) {
-        if self.sse {
+        let has_unreachable = !progress.unreachable.is_empty();
+        let had_unreachable = std::mem::replace(&mut self.had_unreachable_shards, has_unreachable);
+        if self.sse && (has_unreachable || had_unreachable) {
+            self.push("event: progress\n");
+            self.id(progress.version, progress.token);
+            self.push("\ndata: {");
+            self.members_of(progress);
+        } else if self.sse {
             self.push(": progress\n");
             self.id(progress.version, progress.token);
             self.push("\n\n");

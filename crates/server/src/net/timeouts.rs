@@ -17,6 +17,9 @@
 //! In every phase, a write that makes no progress for `limits.write_timeout` closes the connection. Meanwhile, input
 //! from an HTTP/1 client is buffered (`input_buffer`). The memory budget of watches can close such a connection sooner.
 //!
+//! hyper does not read while it sends an HTTP/1 reply, and a watch may have nothing to write for minutes. So during a
+//! watch, [`TimeoutStream`] reads by itself, and the end of the input closes the connection.
+//!
 //! The first bytes distinguish HTTP/2 from HTTP/1 ([`TimeoutStream::protocol`]). HTTP/2 has no such phases, because
 //! requests overlap and frames arrive at any time. For HTTP/2, [`TimeoutStream`] times only writes, and
 //! [`crate::http2`] handles the other timeouts.
@@ -48,6 +51,9 @@ const PHASE: u64 = 3;
 /// Minimum size of an HTTP/2 write that counts as progress. Ping acknowledgements are smaller.
 const PROGRESS_BYTES: usize = 64;
 
+/// The most input that is read behind the request of a watch, in bytes. Beyond it, only a write finds a closed socket.
+const MAX_BYTES_BEHIND_WATCH: usize = 8 << 10;
+
 /// State shared between a connection and its requests.
 #[derive(Debug)]
 pub struct Activity {
@@ -66,6 +72,8 @@ pub struct Activity {
     is_authenticated: AtomicBool,
     /// A watch has started, and the socket is not prepared for it yet.
     has_new_watch: AtomicBool,
+    /// The latest request is a watch.
+    is_watch: AtomicBool,
     /// A write has been blocked long enough that the client may be blocked on its own write.
     is_stuck: AtomicBool,
     /// The blocked write must fail, and the waker of its task.
@@ -96,6 +104,7 @@ impl Activity {
             has_content_length: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
             has_new_watch: AtomicBool::new(false),
+            is_watch: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),
             is_disconnected: AtomicBool::new(false),
             writer: AtomicWaker::new(),
@@ -129,10 +138,17 @@ impl Activity {
     /// Records that a watch has started. The progress of its client must be visible in small steps.
     pub(crate) fn watch_started(&self) {
         self.has_new_watch.store(true, Ordering::Relaxed);
+        self.is_watch.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether an HTTP/1 connection is sending a watch.
+    fn is_watching(&self) -> bool {
+        self.is_watch.load(Ordering::Relaxed) && self.open.load(Ordering::Relaxed) > 0
     }
 
     /// Records that a request's head is complete.
     pub(crate) fn busy(&self) {
+        self.is_watch.store(false, Ordering::Relaxed);
         self.open.fetch_add(1, Ordering::Relaxed);
         self.progress.fetch_add(1, Ordering::Relaxed);
         self.phase.fetch_or(BUSY | HEAD, Ordering::Relaxed);
@@ -203,7 +219,7 @@ pub struct TimeoutStream {
     input_buffer: InputBuffer,
     /// Deadline for the client to close after the server has shut down its side.
     closing: Option<Pin<Box<Sleep>>>,
-    /// Bytes consumed by protocol detection, to be returned by the next read.
+    /// Bytes consumed by protocol detection or during a watch, to be returned by the next read.
     first: Vec<u8>,
     /// The last bytes that were read.
     last: [u8; 4],
@@ -338,6 +354,25 @@ impl TimeoutStream {
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
+    /// Fails if the input has ended. Otherwise the task is woken when it does.
+    fn require_open_input(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let mut bytes = [0; 256];
+        while self.first.len() < MAX_BYTES_BEHIND_WATCH && self.input_buffer.is_empty() {
+            let mut input = ReadBuf::new(&mut bytes);
+            if Pin::new(&mut self.stream)
+                .poll_read(cx, &mut input)?
+                .is_pending()
+            {
+                break;
+            }
+            if input.filled().is_empty() {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
+            self.first.extend_from_slice(input.filled());
+        }
+        Ok(())
+    }
+
     fn guard_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -451,9 +486,12 @@ impl AsyncWrite for TimeoutStream {
         self.stream.is_write_vectored()
     }
 
-    /// With TLS, a flush may have buffered data to write.
+    /// With TLS, a flush may have buffered data to write. hyper flushes whenever its task is woken.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let done = Pin::new(&mut self.stream).poll_flush(cx);
+        if !self.multiplexed && self.activity.is_watching() {
+            self.require_open_input(cx)?;
+        }
         self.guard_write(cx, done.map_ok(|()| 0)).map_ok(drop)
     }
 

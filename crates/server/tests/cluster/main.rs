@@ -17,3 +17,4 @@ mod redis;
 mod replication;
 mod security;
 mod shards;
+mod watch_lines;

@@ -9,7 +9,8 @@
 //! `stream_changes` is the loop that every front end uses. It calls [`Feed::fill`] and sends the result. Once caught
 //! up, it waits for [`Feed::changed`], [`firn_store::Store::draining`] or the next heartbeat. The front end's
 //! [`StreamEncoder`] encodes the progress, end and error events. It also subscribes the feed to the watch index, so
-//! that the feed costs nothing while other keys change. At most `limits.watches` feeds are open.
+//! that the feed costs nothing while other keys change. At most `limits.watches` feeds are open. On a node that
+//! is cut off from its cluster, the loop delivers what the node has, and fails with `no_leader`.
 //!
 //! A feed reads one server's changefeed, so it ends when the store becomes sharded. Front ends open and stream watches
 //! through `watch_stream`, which then continues over all shards.
@@ -22,12 +23,13 @@ use firn_engine::watch::{EventCursor, Step, WatchPosition};
 use firn_engine::{Change, SeqNo, Watch, WatchBatch, WatchEvent, WatchOptions};
 use firn_redis::kv_view::collections::typed_value;
 use firn_redis::kv_view::content::has_content_in_subkeys;
-use firn_store::backend::{Consistency, is_system};
+use firn_store::backend::is_system;
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use firn_store::limits;
 use firn_store::permit::Permit;
 use firn_store::range::Range;
 pub use firn_store::watch::client::{Transport, WatchClient};
+use firn_store::watch::contact::{catch_up, cut_off};
 use firn_store::watch::index::{Next, Subscription};
 use firn_store::watch::memory::{HugeChange, UNCOUNTED_BYTES};
 pub use firn_store::watch::memory::{Reservation, Reservations};
@@ -368,6 +370,7 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
     feed.sink.progress(feed.progress.into());
     send(&mut feed, chunks).await?;
     let mut last_sent = Instant::now();
+    let mut cut_off = cut_off(&core.store().backend);
     feed.memory = Memory::Counted;
     loop {
         let runtime = Handle::current();
@@ -380,6 +383,10 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
             };
             if matches!(feed.memory, Memory::Granted(_)) {
                 feed.memory = Memory::Counted;
+            }
+            if feed.core.store().is_node() {
+                // Only the few feeds that are reading may hold entries of the Raft log.
+                feed.watch.rest();
             }
             let outcome = outcome.map(|caught_up| caught_up && feed.subscribe(&runtime));
             (feed, outcome)
@@ -451,6 +458,13 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
         feed.watch.set_idle(true);
         tokio::select! {
             () = feed.changed() => {}
+            error = &mut cut_off => {
+                let progress = feed.latest_progress();
+                feed.sink.progress(progress.into());
+                feed.sink.failed(error);
+                send(&mut feed, chunks).await;
+                return None;
+            }
             () = core.store().access().changed_since(generation) => {}
             () = chunks.closed() => return None,
             () = core.store().draining() => {
@@ -536,10 +550,7 @@ impl Service {
             });
         };
         // After the barrier this node has every version that another node may have reported.
-        self.store()
-            .backend
-            .scan_barrier(Consistency::Linearizable)
-            .await?;
+        catch_up(&self.store().backend).await?;
         Ok((permit, slot))
     }
 
@@ -552,7 +563,7 @@ impl Service {
         let service = self.clone();
         self.store()
             .blocking(move || {
-                let watch = service.store().engine().watch(WatchOptions {
+                let watch = service.store().engine().watch_retained(WatchOptions {
                     from: query.from.map(SeqNo),
                     namespace: query.namespace,
                     start: query.range.start,

@@ -1,6 +1,7 @@
 //! Opens a watch on any store, and streams it to a client. A watch that is open when the store becomes sharded
 //! continues over shards.
 
+use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_shard::members::list::serving;
 use firn_shard::watch::changes::LAST_READ;
@@ -9,6 +10,7 @@ use firn_shard::watch::token::Token;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
 use firn_store::permit::Permit;
+use firn_store::watch::contact::cut_off;
 use firn_store::watch::sink::{Progress, Sink, StreamEncoder};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -26,16 +28,21 @@ pub enum OpenWatch<S> {
 }
 
 impl Service {
-    /// Opens a watch. A `token` of an earlier watch takes precedence over [`WatchQuery::from`].
+    /// Opens a watch. A `token` of an earlier watch or of a range takes precedence over [`WatchQuery::from`].
     ///
     /// # Errors
     /// As [`Service::watch`] and [`Service::watch_shards`].
     pub async fn open_watch<S: Sink>(
         &self,
-        query: WatchQuery,
-        token: Option<&str>,
+        mut query: WatchQuery,
+        mut token: Option<&str>,
         sink: S,
     ) -> Result<OpenWatch<S>> {
+        // The token of a store without shards is the first version.
+        if let Some(Ok(version)) = token.map(str::parse) {
+            query.from = Some(version);
+            token = None;
+        }
         let admitted = self.admit_watch(&query).await?;
         Ok(if token.is_some() || self.store().is_sharded() {
             let feed = self.open_shard_feed(query.from, token, admitted, sink);
@@ -159,9 +166,10 @@ async fn stream_shards<S: StreamEncoder>(
     Heartbeat(heartbeat): Heartbeat,
     chunks: &mpsc::Sender<S::Chunk>,
 ) -> Option<usize> {
-    report(&mut feed, S::progress);
+    let mut reported_unreachable = report(&mut feed, S::progress);
     send(&mut feed.sink, chunks).await?;
     let mut last_sent = Instant::now();
+    let mut cut_off = cut_off(&core.store().backend);
     let failure = loop {
         let generation = core.store().access().generation();
         let filled = feed.permit.renew(core.store().access());
@@ -169,12 +177,16 @@ async fn stream_shards<S: StreamEncoder>(
             Ok(is_waiting) => is_waiting,
             Err(error) => break Some(error),
         };
-        if last_sent.elapsed() >= heartbeat && feed.sink.waiting_bytes() == 0 {
-            report(&mut feed, S::progress);
+        let unreachable_at = feed.next_unreachable_at();
+        let is_idle = last_sent.elapsed() >= heartbeat && feed.sink.waiting_bytes() == 0;
+        if is_idle || feed.unreachable() != reported_unreachable {
+            reported_unreachable = report(&mut feed, S::progress);
         }
         if send(&mut feed.sink, chunks).await? > 0 {
             last_sent = Instant::now();
         }
+        let next_heartbeat = last_sent + heartbeat;
+        let next_report = unreachable_at.map_or(next_heartbeat, |at| at.min(next_heartbeat));
         tokio::select! {
             biased;
             () = core.store().draining() => {
@@ -183,23 +195,24 @@ async fn stream_shards<S: StreamEncoder>(
                 break None;
             }
             () = chunks.closed() => return None,
+            error = &mut cut_off => break Some(error),
             () = std::future::ready(()), if !is_waiting => {}
             changed = feed.changed(), if is_waiting => if let Err(error) = changed {
                 break Some(error);
             },
             () = core.store().access().changed_since(generation) => {}
-            () = sleep_until(last_sent + heartbeat) => {}
+            () = sleep_until(next_report) => {}
         }
     };
     // A client of a node that leaves the store resumes on another one.
     match failure.filter(|_| !core.store().is_draining() && !core.store().is_retired()) {
         Some(error) => feed.sink.failed(core.store().explain_closed(error)),
-        None => report(&mut feed, S::end),
+        None => drop(report(&mut feed, S::end)),
     }
     send(&mut feed.sink, chunks).await
 }
 
-/// Reads on until this node's shard has nothing new. After the restart, an earlier position in it may be too old.
+/// Reads on until this node's shard has nothing new. The token then outlasts a restart whatever is retained.
 async fn read_own_shard<S: Sink>(feed: &mut ShardFeed<S>) -> Result<()> {
     while feed.fill(CHUNK_BYTES)? && !feed.has_own_shard_failed() {
         feed.changed().await?;
@@ -207,7 +220,11 @@ async fn read_own_shard<S: Sink>(feed: &mut ShardFeed<S>) -> Result<()> {
     Ok(())
 }
 
-fn report<S: StreamEncoder>(feed: &mut ShardFeed<S>, encode: fn(&mut S, Progress<'_>)) {
+/// Encodes the progress, and returns the shards that it names as unreachable.
+fn report<S: StreamEncoder>(
+    feed: &mut ShardFeed<S>,
+    encode: fn(&mut S, Progress<'_>),
+) -> Vec<ShardId> {
     let token = feed.token();
     let unreachable = feed.unreachable();
     let progress = Progress {
@@ -216,6 +233,7 @@ fn report<S: StreamEncoder>(feed: &mut ShardFeed<S>, encode: fn(&mut S, Progress
         unreachable: &unreachable,
     };
     encode(&mut feed.sink, progress);
+    unreachable
 }
 
 /// Sends all buffered chunks and returns their number, or `None` if the receiver is gone.

@@ -21,6 +21,7 @@ use firn_replica::{wire_enum, wire_struct};
 use firn_store::backend::is_system;
 use firn_store::error::{Error, Result};
 use firn_store::range::Range;
+use firn_store::watch::contact::{catch_up, require_contact};
 use firn_store::watch::sink::is_step;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -251,8 +252,13 @@ impl Serve for ChangesCall {
     type Server = Watcher;
 
     async fn serve(self, watcher: &Arc<Watcher>) -> Result<Self::Reply> {
+        let is_confirmed = matches!(self.mode, Mode::Current { .. });
         let page = self.read(watcher).await;
-        page.map_err(|error| watcher.store.explain_closed(error))
+        let page = page.map_err(|error| watcher.store.explain_closed(error))?;
+        if !is_confirmed && page.items.is_empty() && page.is_caught_up {
+            require_contact(&watcher.store.backend)?;
+        }
+        Ok(page)
     }
 }
 
@@ -270,6 +276,7 @@ impl ChangesCall {
         if !matches!(self.mode, Mode::Wait) || !page.items.is_empty() || !page.is_caught_up {
             return Ok(page);
         }
+        require_contact(&watcher.store.backend)?;
         let range = Range {
             start: Some(self.filter.span.start.clone()),
             end: self.filter.span.end.clone(),
@@ -280,6 +287,7 @@ impl ChangesCall {
         if let Some(subscription) =
             index.subscribe(&reader.watch, filter, (watcher.store.pool(), &runtime))
         {
+            reader.watch.rest();
             reader.watch.set_idle(true);
             tokio::select! {
                 biased;
@@ -293,7 +301,7 @@ impl ChangesCall {
             }
         }
         let (_, page) = watcher.read_page(move || Ok(reader)).await?;
-        // A node that stops still reports how far it has read, because it has no earlier changes after its restart.
+        // A node that stops still reports how far it has read, because it may retain no earlier changes.
         if watcher.store.is_draining() && page.items.is_empty() && Some(page.next) == self.from {
             Err(Error::shutting_down())
         } else {
@@ -309,7 +317,7 @@ impl ChangesCall {
             needed = needed.max(at_least);
         }
         if matches!(self.mode, Mode::Current { .. }) || self.from == Some(0) || needed > last() {
-            watcher.store.read_barrier(false, None).await?;
+            catch_up(&watcher.store.backend).await?;
         }
         let state = watcher.members.shard_state()?;
         if needed > last() {

@@ -244,6 +244,16 @@ impl<S: Sink> ShardFeed<S> {
         unreachable.map(|(shard, _)| shard).collect()
     }
 
+    /// When a shard that is silent now will count as unreachable.
+    pub fn next_unreachable_at(&self) -> Option<Instant> {
+        let reachable = self
+            .sources
+            .values()
+            .filter(|source| !source.is_unreachable());
+        let earliest = reachable.filter_map(|source| source.silent_since).min()?;
+        Some(earliest + SILENCE_LIMIT)
+    }
+
     /// Asks all shards for the writes that they have acknowledged by now. With `awaits_intents`, they also wait briefly
     /// for their parts of transactions, so that all parts arrive together.
     pub fn begin_catching_up(&mut self, awaits_intents: bool) {
@@ -511,7 +521,7 @@ impl<S: Sink> ShardFeed<S> {
             Err(error) if error.code == Code::VersionTooOld && !is_alone => {
                 let detail = format!(
                     "shard {shard} no longer retains the changes after the watch's token: they exceed \
-                     changefeed.bytes, or its nodes have restarted; read the current state, and start a new watch"
+                     changefeed.bytes or changefeed.age; read the current state, and start a new watch"
                 );
                 return Err(self.counted(Error::new(Code::VersionTooOld, detail)));
             }

@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! 1. **The token is the whole state.** No shard remembers a watch, so any node continues from any token, and a crash
-//!    of any node loses nothing that another node of its shard still has in memory.
+//!    of any node loses nothing that its shard retains.
 //! 2. **Only clients' writes are changes:** ordinary batches, and the steps `Commit` and `Finish`. The copies and
 //!    deletes of a move are not.
 //! 3. **The changes of a key are in order.** The changes of a target wait at `Accept` until the source's changes have
@@ -21,7 +21,8 @@
 //!    Changes of a later namespace of that name wait for the report.
 //! 5. **Shards wait only for what happened earlier,** so they never wait for each other in a cycle.
 //! 6. **No shard is left out silently.** A token knows the highest shard number of its time, and later shards are read
-//!    from their first version. If the changes of a removed shard are needed and gone, the watch fails.
+//!    from their first version. If the changes of a removed shard are needed and gone, the watch fails. A node
+//!    that is cut off from its shard never answers that nothing has changed, so the next call goes to another node.
 
 pub mod changes;
 pub mod feed;

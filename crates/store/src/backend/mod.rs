@@ -122,6 +122,10 @@ pub trait Node: Replicator + fmt::Debug {
     fn propose_as_leader(&self, write: Write) -> BoxFuture<'_, firn_replica::Result<Written>>;
     /// Whether the node has just been frozen, so that the clients of its requests may have left.
     fn is_thawing(&self) -> bool;
+    /// See [`firn_replica::Node::is_cut_off`].
+    fn is_cut_off(&self) -> bool;
+    /// See [`firn_replica::Node::cut_off`].
+    fn cut_off(&self) -> BoxFuture<'_, ()>;
     /// The timeout of requests to the cluster.
     fn request_timeout(&self) -> Duration;
     /// Upgrades the cluster to the format version `needed`, if this node is the leader and all members support it.
@@ -204,6 +208,14 @@ impl Node for firn_replica::Node {
 
     fn is_thawing(&self) -> bool {
         self.is_thawing()
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.is_cut_off()
+    }
+
+    fn cut_off(&self) -> BoxFuture<'_, ()> {
+        self.cut_off()
     }
 
     fn request_timeout(&self) -> Duration {

@@ -4,3 +4,4 @@ mod agreement;
 mod disconnects;
 mod nodes;
 mod standby;
+mod watch;

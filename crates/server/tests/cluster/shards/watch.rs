@@ -14,65 +14,13 @@ use firn_testkit::server::{At, Fate, Store, basic, retry};
 use firn_testkit::wait::eventually;
 use prost::Message as _;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use crate::watch_lines::{Lines, describe};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The kind of the call between shards that reads a changefeed.
 const CHANGES_CALL: u8 = 120;
-
-/// An open watch over HTTP/1.0, whose body has no chunks.
-struct Lines(BufReader<TcpStream>);
-
-impl Lines {
-    async fn open(store: &Store, at: At, query: &str, headers: &str) -> Self {
-        let mut stream = TcpStream::connect(store.protocols(at).http).await.unwrap();
-        let request = format!("GET /v1/watch?{query} HTTP/1.0\r\nhost: localhost\r\n{headers}\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut lines = Self(BufReader::new(stream));
-        let status = lines.text().await;
-        while !lines.text().await.is_empty() {}
-        assert!(status.contains(" 200"), "{status} {}", lines.text().await);
-        lines
-    }
-
-    async fn text(&mut self) -> String {
-        let mut line = String::new();
-        let read = timeout(TIMEOUT, self.0.read_line(&mut line)).await;
-        read.expect("no line has arrived").unwrap();
-        line.trim_end().to_owned()
-    }
-
-    async fn line(&mut self) -> Value {
-        serde_json::from_str(&self.text().await).unwrap()
-    }
-
-    /// The next line that is no progress report.
-    async fn change(&mut self) -> Value {
-        loop {
-            let line = self.line().await;
-            if line.get("progress").is_none() {
-                return line;
-            }
-        }
-    }
-
-    /// The next changes, each as its operation, key and value.
-    async fn changes(&mut self, count: usize) -> Vec<String> {
-        let mut all = Vec::new();
-        for _ in 0..count {
-            all.push(describe(&self.change().await));
-        }
-        all
-    }
-}
-
-fn describe(line: &Value) -> String {
-    assert!(line["op"].is_string(), "{line}");
-    let members = ["op", "key", "start", "to", "value"].map(|name| line[name].as_str());
-    members.into_iter().flatten().collect::<Vec<_>>().join(" ")
-}
 
 fn token_of(line: &Value) -> String {
     format!("token={}", line["token"].as_str().unwrap())
@@ -162,11 +110,11 @@ async fn a_watch_follows_a_store_from_enable_to_disable() {
     );
 }
 
-/// A restarted node has no earlier changes, so the watch must have passed those that it does not want.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_outlasts_the_restart_of_a_shard_right_after_a_write_of_another_key() {
     let mut store = Store::split_at_m([1, 1]).await;
     let mut open = Lines::open(&store, (0, 0), "prefix=x", "").await;
+    let start = open.line().await;
     store.put((0, 0), "x", "1").await;
     assert_eq!(open.changes(1).await, ["put x 1"]);
     store.put((0, 0), "z", "other").await;
@@ -186,6 +134,47 @@ async fn a_watch_outlasts_the_restart_of_a_shard_right_after_a_write_of_another_
         Lines::open(&store, (1, 0), &format!("prefix=x&{}", token_of(&end)), "").await;
     store.put((1, 0), "x", "3").await;
     assert_eq!(resumed.changes(1).await, ["put x 3"]);
+    let mut replayed = Lines::open(
+        &store,
+        (0, 0),
+        &format!("prefix=x&{}", token_of(&start)),
+        "",
+    )
+    .await;
+    assert_eq!(replayed.changes(3).await, ["put x 1", "put x 2", "put x 3"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn a_shard_without_a_quorum_is_reported_before_the_next_heartbeat() {
+    let store = Store::split_at_m([1, 3]).await;
+    let leader = store.leader(1).await;
+    let follower = store.follower(1).await;
+    let mut inside = Lines::open(&store, leader, "heartbeat=5m", "").await;
+    let mut outside = Lines::open(&store, (0, 0), "heartbeat=5m", "").await;
+    let mut events = Lines::open(
+        &store,
+        (0, 0),
+        "heartbeat=5m",
+        "accept: text/event-stream\r\n",
+    )
+    .await;
+    // They still answer the other shard.
+    store.unplug(leader);
+    store.unplug(follower);
+    assert_eq!(inside.change().await["error"]["code"], "no_leader");
+    while outside.line().await["unreachable_shards"] != json!([1]) {}
+    while !events
+        .text()
+        .await
+        .ends_with(r#""unreachable_shards":[1]}"#)
+    {}
+
+    store.plug(follower);
+    store.ready(follower).await;
+    while outside.line().await["unreachable_shards"].is_array() {}
+    store.put(follower, "x", "1").await;
+    assert_eq!(outside.changes(1).await, ["put x 1"]);
 }
 
 /// A client that resumes only briefly would never outlast the retries.
@@ -196,6 +185,7 @@ async fn a_removed_shard_that_lacks_the_changes_is_not_asked_again() {
     store.put((0, 0), "z", "lost").await;
     store.move_range("default", "m", "", 0).await;
     store.stop_shard(1).await;
+    store.config((1, 0)).changefeed_bytes = 0;
     store.start_shard(1).await;
     let service = store.service((0, 0));
     retry("remove", async || {
@@ -221,8 +211,11 @@ async fn a_removed_shard_that_lacks_the_changes_is_not_asked_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_outlasts_a_move_that_is_larger_than_the_changefeed() {
-    // Each node retains 512 KiB.
-    let store = Store::configured(&[1, 1], |_, config| config.memory_bytes = 8 << 20).await;
+    let mut store = Store::configured(&[1, 1], |_, config| {
+        config.memory_bytes = 8 << 20;
+        config.changefeed_bytes = 512 << 10;
+    })
+    .await;
     store.move_range("default", "m", "", 1).await;
     let large = "v".repeat(50 << 10);
     for number in 0..40 {
@@ -237,6 +230,11 @@ async fn a_token_outlasts_a_move_that_is_larger_than_the_changefeed() {
     drop(resumed);
     let counters = store.core((0, 0)).engine_stats().counters;
     assert_eq!((counters.watch_events, counters.watch_batches), (2, 2));
+    store.stop_shard(1).await;
+    store.start_shard(1).await;
+    let mut resumed = Lines::open(&store, (1, 0), &token_of(&start), "").await;
+    assert_eq!(resumed.changes(2).await, ["put x before", "put x after"]);
+    drop(resumed);
 
     // The writes of clients still push out older ones, and the copies with them.
     for number in 0..40 {

@@ -193,6 +193,25 @@ async fn filtered_changes_are_reported_as_progress() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_watch_frees_its_place_without_a_heartbeat() {
+    let server = Running::start().await;
+    let rpc = Rpc::to(&server).await;
+    let request = WatchRequest {
+        heartbeat_ms: Some(300_000),
+        token: "1".into(),
+        ..WatchRequest::default()
+    };
+    let watch = Watch::open(&rpc, request).await.unwrap();
+    assert_eq!(server.metric("firn_watches").await, 1);
+    drop(watch);
+    eventually("the watch has ended", async || {
+        server.metric("firn_watches").await == 0
+    })
+    .await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn invalid_watches_are_refused() {
     let server = Running::start_with(|config| {
         config.memory_bytes = 8 << 20;

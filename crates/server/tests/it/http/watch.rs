@@ -191,6 +191,28 @@ async fn filters_and_a_dropped_namespace() {
 }
 
 #[tokio::test]
+async fn a_closed_watch_frees_its_place_without_a_heartbeat() {
+    let server = Running::start_with(|config| config.limits.watches = 1).await;
+    let pipelined = "GET /healthz HTTP/1.1\r\n\r\n";
+    for (headers, more_input) in [
+        ("", ""),
+        ("accept: text/event-stream\r\n", ""),
+        ("", pipelined),
+    ] {
+        let mut lines = Lines::open(&server, "/v1/watch?heartbeat=5m", headers).await;
+        lines.next().await;
+        lines.stream.write_all(more_input.as_bytes()).await.unwrap();
+        assert_eq!(server.metric("firn_watches").await, 1);
+        drop(lines);
+        eventually("the watch has ended", async || {
+            server.metric("firn_watches").await == 0
+        })
+        .await;
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn invalid_watches_are_refused() {
     let server = Running::start_with(|config| config.limits.watches = 1).await;
     for (target, status, code) in [

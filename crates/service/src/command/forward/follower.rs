@@ -201,6 +201,14 @@ impl Node for Follower {
         Box::pin(ready(Err(Error::NotLeader { leader: None })))
     }
 
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
+    fn cut_off(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+
     fn is_thawing(&self) -> bool {
         false
     }
