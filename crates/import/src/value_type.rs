@@ -73,7 +73,7 @@ impl Cell {
             return Self::Number;
         }
         let without_symbols = cell.trim_matches(|c: char| !c.is_alphanumeric());
-        let is_in_number = |c: char| is_digit(c) || c.is_whitespace() || ".,'’".contains(c);
+        let is_in_number = |c: char| is_digit(c) || c.is_whitespace() || ".,'\u{2019}".contains(c);
         if !without_symbols.is_empty() && without_symbols.chars().all(is_in_number) {
             return Self::NumberAsText;
         }

@@ -6,7 +6,7 @@
 //! | | NDJSON | SSE |
 //! |---|---|---|
 //! | at the start, and each `heartbeat` without changes | `{"progress":12}` | a comment and `id: 12` without data: sets `Last-Event-ID`, fires no event |
-//! | shards are unreachable, or have returned | the same, with any `unreachable_shards` | `event: progress`, that data |
+//! | shards are down, or are back | the same, with any `unreachable_shards` | `event: progress`, that data |
 //! | the server stops | `{"end":true,"progress":12}` | `event: end`, the same data |
 //! | the feed failed | `{"error":{..problem..}}` | `event: failed`, the same data |
 //!
