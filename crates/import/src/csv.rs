@@ -12,9 +12,8 @@ use firn_api::text::push_json_string;
 use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
 use crate::input::{Input, MAX_PLAIN_LINE_BYTES, next_line};
-use crate::messages::{note, warn};
-use crate::text::show_key;
-use crate::value_type::{Cell, ValueType};
+use crate::messages::note;
+use crate::value_type::{Cell, Contents, ValueType};
 
 /// Supported column separators.
 const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
@@ -51,39 +50,6 @@ struct Columns {
     value_type: ValueType,
     /// For each column, what its cells have become in documents.
     contents: Vec<Contents>,
-}
-
-/// Finds a column in which a numeric index would miss rows.
-#[derive(Clone, Default)]
-struct Contents {
-    has_numbers: bool,
-    /// The first cell that looks like a number but is text, and the first other text, each with its line.
-    number_as_text: Option<String>,
-    text: Option<String>,
-}
-
-impl Contents {
-    fn add(&mut self, cell: &str, line: u64) -> Cell {
-        let kind = Cell::of(cell);
-        self.has_numbers |= kind == Cell::Number;
-        let example = match kind {
-            Cell::Null | Cell::Number => return kind,
-            Cell::NumberAsText => &mut self.number_as_text,
-            Cell::Text => &mut self.text,
-        };
-        example.get_or_insert_with(|| format!("line {line}: \"{}\"", show_key(cell.as_bytes())));
-        kind
-    }
-
-    fn report(&self, column: &str) {
-        let beside_numbers = self.text.as_ref().filter(|_| self.has_numbers);
-        if let Some(example) = self.number_as_text.as_ref().or(beside_numbers) {
-            warn(format_args!(
-                "{example} in the column {column:?} is stored as text: if the column has numbers, write them like \
-                 -1234.5, and leave missing ones empty"
-            ));
-        }
-    }
 }
 
 /// The column with exactly this name, or else the only one that has it in another case.
@@ -340,7 +306,7 @@ pub(crate) fn read(
         line = reader.line();
     }
     for (name, contents) in columns.names.iter().zip(&columns.contents) {
-        contents.report(name);
+        contents.report(name, separator);
     }
     Ok(())
 }

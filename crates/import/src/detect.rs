@@ -297,7 +297,9 @@ fn detect_from_head(head: &[u8], requested: Option<ImportFormat>) -> Option<Dete
         let is_truncated = serde_json::from_str::<Object<IgnoredAny>>(line).is_err();
         // A single object without a `key` field is a map of keys to values.
         let is_single_line = requested.is_none() && text.trim_end().lines().count() == 1;
-        if is_requested(ImportFormat::Json) {
+        // The reader's own error says what is wrong in a line such as `{"a":NaN}`.
+        let is_bad_row = line.starts_with('{') && line.trim_end().ends_with('}');
+        if is_requested(ImportFormat::Json) || is_requested(ImportFormat::Ndjson) && is_bad_row {
             return None;
         }
         if is_truncated || is_single_line {

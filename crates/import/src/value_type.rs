@@ -8,6 +8,7 @@ use firn_redis::import::batch;
 
 use crate::entry::{Entry, Kind};
 use crate::error::{Failure, Result};
+use crate::messages::warn;
 use crate::text::show_key;
 
 /// What the imported values are stored as.
@@ -60,7 +61,7 @@ pub(crate) enum Cell {
 }
 
 impl Cell {
-    pub(crate) fn of(cell: &str) -> Self {
+    fn of(cell: &str) -> Self {
         if cell.is_empty() {
             return Self::Null;
         }
@@ -88,4 +89,55 @@ impl Cell {
             Self::NumberAsText | Self::Text => push_json_string(out, cell),
         }
     }
+}
+
+/// Finds a column in which a numeric index would miss or misread rows.
+#[derive(Clone, Default)]
+pub(crate) struct Contents {
+    has_numbers: bool,
+    /// The first cell that looks like a number but is text, and the first other text, each with its line.
+    number_as_text: Option<String>,
+    text: Option<String>,
+    /// The first number whose point may separate thousands.
+    ambiguous: Option<String>,
+}
+
+impl Contents {
+    pub(crate) fn add(&mut self, cell: &str, line: u64) -> Cell {
+        let kind = Cell::of(cell);
+        self.has_numbers |= kind == Cell::Number;
+        let example = match kind {
+            Cell::Number if may_have_thousands_point(cell) => &mut self.ambiguous,
+            Cell::Null | Cell::Number => return kind,
+            Cell::NumberAsText => &mut self.number_as_text,
+            Cell::Text => &mut self.text,
+        };
+        example.get_or_insert_with(|| format!("line {line}: \"{}\"", show_key(cell.as_bytes())));
+        kind
+    }
+
+    pub(crate) fn report(&self, column: &str, separator: u8) {
+        // Spreadsheets write semicolons where the comma is the decimal mark.
+        if let (b';', Some(example)) = (separator, &self.ambiguous) {
+            warn(format_args!(
+                "{example} in the column {column:?} is read with a decimal point: if the point separates thousands, \
+                 remove it and import the file again"
+            ));
+        }
+        let beside_numbers = self.text.as_ref().filter(|_| self.has_numbers);
+        if let Some(example) = self.number_as_text.as_ref().or(beside_numbers) {
+            warn(format_args!(
+                "{example} in the column {column:?} is stored as text: if the column has numbers, write them like \
+                 -1234.5, and leave missing ones empty"
+            ));
+        }
+    }
+}
+
+/// Whether a number has the form of `12.000`.
+fn may_have_thousands_point(number: &str) -> bool {
+    let unsigned = number.trim_start_matches('-');
+    unsigned
+        .split_once('.')
+        .is_some_and(|(whole, fraction)| whole != "0" && whole.len() <= 3 && fraction.len() == 3)
 }

@@ -386,13 +386,20 @@ fn rows_become_documents_with_their_numbers() {
     documents("json", &by_id, &format!("[{row}]"), row);
     documents("lines", &[], &format!("k\t{row}"), row);
     documents("json", &[], r#"{"k":"2"}"#, r#""2""#);
+    refuses(
+        "ndjson",
+        &by_id,
+        br#"{"id":1,"n":NaN}"#,
+        "line 1: expected a value",
+    );
     let warnings = documents(
         "csv",
         &by_id,
-        "id;a;b;c;d;e;f;g\n1;-0.50;\"2E3\";007;;1,5;1e999;true\n2;n/a;;;;;;\n",
+        "id;a;b;c;d;e;f;g\n1;-0.50;\"2E3\";007;;1,5;1e999;true\n2;n/a;12.000;;;;;\n",
         r#"{"id":1,"a":-0.50,"b":2E3,"c":"007","d":null,"e":"1,5","f":"1e999","g":"true"}"#,
     );
     for warning in [
+        r#"line 3: "12.000" in the column "b""#,
         r#"line 2: "1,5" in the column "e""#,
         r#"line 3: "n/a" in the column "a""#,
     ] {
