@@ -42,8 +42,8 @@ pub use firn_redis::wire::chunk;
 pub use firn_store::access::Caller;
 pub use firn_store::idempotency::IdempotencyKey;
 pub use firn_store::{
-    access, agreement, backend as store, backoff, budget, dedup, error, expiry, limits, range,
-    standing, txn, waiting,
+    access, agreement, backend as store, backoff, budget, dedup, error, expiry, fingerprint,
+    limits, range, standing, txn, waiting,
 };
 pub use service::{
     Consistency, Core, DEFAULT_NAMESPACE, INLINE_WRITE_BYTES, Parts, Service, durability_name,

@@ -25,6 +25,14 @@ pub fn key(limits: &Limits, key: &[u8]) -> Result<()> {
     )
 }
 
+/// Rejects a bound of a range that is neither a valid key nor the successor of one.
+///
+/// # Errors
+/// Key too large.
+pub fn bound(limits: &Limits, bound: &[u8]) -> Result<()> {
+    key(limits, bound.strip_suffix(&[0]).unwrap_or(bound))
+}
+
 /// Rejects a value that exceeds `limits.value_bytes`.
 ///
 /// # Errors

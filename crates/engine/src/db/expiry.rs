@@ -13,6 +13,14 @@ pub struct PinnedTime {
     time_ms: u64,
 }
 
+impl PinnedTime {
+    /// Makes the reads of this thread judge expiry by the pinned time.
+    #[doc(hidden)]
+    pub fn freeze(&self) -> FrozenTime {
+        self.db.core().expiry_horizon.freeze_at(self.time_ms)
+    }
+}
+
 impl Drop for PinnedTime {
     fn drop(&mut self) {
         self.db.core().snapshots.unpin_time(self.time_ms);

@@ -33,6 +33,11 @@ impl Context {
         micros
     }
 
+    /// Sets that time, for reading a snapshot that was taken earlier.
+    pub(crate) fn set_time_ms(&mut self, time_ms: u64) {
+        *self.txn.instant.time_ms.get_mut() = time_ms;
+    }
+
     /// The next random number.
     pub(crate) fn random(&mut self) -> u64 {
         let Instant { seed, stream, .. } = &mut self.txn.instant;

@@ -60,6 +60,9 @@ impl SnapshotDumper {
     ) -> Self {
         let mut context = Context::new(Arc::clone(redis), caller.clone(), &COMMANDS);
         context.ns = scoped.clone();
+        if let Some(time_ms) = snapshot.field_time_ms() {
+            context.set_time_ms(time_ms);
+        }
         context.snapshot = Some(snapshot);
         context.may_block = true;
         context.expired_fields.upkeep = Upkeep::Skipped;

@@ -161,6 +161,21 @@ impl Node {
         })
     }
 
+    /// Sends a call once to another member. Without an answer, it may or may not have been executed.
+    pub fn call_member(&self, id: NodeId, call: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let address = self.inner.status().membership.nodes.remove(&id)?.address;
+            let peer = Peer { id, address };
+            let request = Request::Forward(call).encode().into();
+            let transport = &self.inner.node_env.transport;
+            let answer = transport.call(&peer, Class::Call, request, self.request_timeout());
+            match Response::decode(&answer.await.ok()?) {
+                Ok(Response::Forward(answer)) => Some(answer),
+                _ => None,
+            }
+        })
+    }
+
     /// Broadcasts a call to all other members, in call order. Best effort: unreachable or slow nodes miss it.
     pub fn broadcast(&self, call: &Bytes) {
         let inner = &self.inner;

@@ -13,13 +13,16 @@ use bytes::Bytes;
 use firn_service::error::{Error, Result};
 use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
+use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Response, Status};
 
-use crate::grpc::proto::RangeRequest;
+use crate::grpc::proto::{
+    RangeRequest, RangeResponse, ReleaseSnapshotRequest, ReleaseSnapshotResponse,
+};
 use crate::grpc::streaming::{self, ResponseStream};
 use crate::grpc::{BufferedCall, Reply, kv};
 use crate::http::RequestHandler;
@@ -41,6 +44,15 @@ const TYPE: u32 = 5;
 /// Serves `KV.Range`.
 pub(crate) async fn call(frontend: Arc<RequestHandler>, call: BufferedCall<'_>) -> Reply {
     streaming::serve::<Chunks>(frontend, call).await
+}
+
+/// Serves `KV.ReleaseSnapshot`.
+pub(crate) async fn release(
+    frontend: &RequestHandler,
+    request: ReleaseSnapshotRequest,
+) -> Result<ReleaseSnapshotResponse> {
+    frontend.service.release_snapshot(&request.snapshot).await;
+    Ok(ReleaseSnapshotResponse {})
 }
 
 impl ResponseStream for Chunks {
@@ -74,8 +86,23 @@ async fn open(frontend: &RequestHandler, request: RangeRequest) -> Result<RangeS
         max_bytes: request.max_bytes,
         cursor: (!request.cursor.is_empty()).then_some(request.cursor),
         consistency,
+        snapshot: request.snapshot,
+        count_only: request.count_only,
+        fingerprint: request.fingerprint,
     };
     frontend.service.stream(query, ProtoSink::default()).await
+}
+
+/// The fields of the last message besides its entries.
+fn summary(scan: &RangeScan<ProtoSink>) -> RangeResponse {
+    RangeResponse {
+        entries: Vec::new(),
+        next_cursor: scan.next_cursor().unwrap_or_default().to_owned(),
+        count: scan.query().count_only.then(|| scan.count()),
+        snapshot: scan.snapshot_id().unwrap_or_default(),
+        watch_token: scan.watch_token().unwrap_or_default().to_owned(),
+        fingerprint: scan.fingerprint().unwrap_or_default(),
+    }
 }
 
 /// Renders entries as the field `entries` of a `RangeResponse`.
@@ -183,10 +210,8 @@ impl Stream for Chunks {
                 }
                 if scan.is_done() {
                     self.running.set_code("ok");
-                    if let Some(cursor) = scan.next_cursor() {
-                        push_bytes(NEXT_CURSOR, cursor.as_bytes(), &mut chunk);
-                    }
-                    // An empty range is an empty stream.
+                    chunk.extend(summary(&scan).encode_to_vec());
+                    // An empty range without a summary is an empty stream.
                     return Poll::Ready((!chunk.is_empty()).then(|| Ok(chunk.into())));
                 }
                 self.state = fill(scan, &self.running);
@@ -199,8 +224,7 @@ impl Stream for Chunks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::proto::{Entry, RangeResponse};
-    use prost::Message as _;
+    use crate::grpc::proto::Entry;
 
     #[test]
     fn rendering_matches_the_generated_codec() {
@@ -234,6 +258,7 @@ mod tests {
         let message = RangeResponse {
             entries,
             next_cursor: "cursor".into(),
+            ..RangeResponse::default()
         };
         assert_eq!(RangeResponse::decode(&sink.out[..]).unwrap(), message);
         assert_eq!(sink.out, message.encode_to_vec());

@@ -96,6 +96,8 @@ methods! {
     "/firn.v1.KV/Batch" (Requirement::Keys(WRITE)) "batch" Body "POST /v1/batch" keyed!(batch::batch);
     "/firn.v1.KV/Range" (Requirement::Range(Right::Read)) "range" Small "GET /v1/range"
         Dispatch::Boxed(|frontend, call| Box::pin(range::call(Arc::clone(frontend), call)));
+    "/firn.v1.KV/ReleaseSnapshot" (Requirement::Authenticated) "release_snapshot" Small
+        "DELETE /v1/snapshots/{snapshot}" unary!(range::release);
     "/firn.v1.KV/DeleteRange" (Requirement::Range(Right::Write)) "delete_range" Small "DELETE /v1/range"
         keyed!(kv::delete_range);
     "/firn.v1.KV/Watch" (Requirement::Range(Right::Read)) "watch" Small "GET /v1/watch"

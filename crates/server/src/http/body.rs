@@ -504,17 +504,29 @@ pub(crate) fn spawn_counted<T: Send + 'static>(
 
 fn push_end(out: &mut Vec<u8>, scan: &RangeScan<JsonSink>) {
     out.extend_from_slice(b"{\"end\":true,");
-    push_count(out, scan);
+    push_summary(out, scan);
     out.extend_from_slice(b"}\n");
 }
 
-/// `"count":3,"next_cursor":null`
-pub(crate) fn push_count(out: &mut Vec<u8>, scan: &RangeScan<JsonSink>) {
+/// `"count":3,"next_cursor":null`, and the members that the query has asked for.
+pub(crate) fn push_summary(out: &mut Vec<u8>, scan: &RangeScan<JsonSink>) {
     out.extend_from_slice(b"\"count\":");
     text::push_number(out, scan.count());
     out.extend_from_slice(b",\"next_cursor\":");
     match scan.next_cursor() {
         Some(cursor) => text::push_json_string(out, cursor),
         None => out.extend_from_slice(b"null"),
+    }
+    for (name, value) in [
+        ("snapshot", scan.snapshot_id().as_deref()),
+        ("watch_token", scan.watch_token()),
+        ("fingerprint", scan.fingerprint().as_deref()),
+    ] {
+        if let Some(value) = value {
+            out.push(b',');
+            text::push_json_string(out, name);
+            out.push(b':');
+            text::push_json_string(out, value);
+        }
     }
 }

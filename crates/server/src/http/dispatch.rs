@@ -21,7 +21,7 @@ use hyper::body::Incoming;
 use crate::http::body::Upload;
 use crate::http::query::Params;
 use crate::http::request::Request;
-use crate::http::route::{ShardRoute, Target};
+use crate::http::route::{ShardRoute, Target, not_found};
 use crate::http::{
     HttpFrontend, Reply, RequestHandler, admin, batch, cluster, coding, command, console,
     discard_body, empty, json, key_of, kv, openapi, permissions, problem, range, rate, routing,
@@ -183,8 +183,7 @@ impl RequestHandler {
         coding::check_content(parts)?;
         let path = parts.uri.path();
         let Some(target) = Target::parse(path) else {
-            let detail = "no route matches this path; the web console is at /ui, and /openapi.json lists all routes";
-            return Err(Error::new(Code::RouteNotFound, detail));
+            return Err(not_found(path));
         };
         let is_monitoring_route =
             matches!(target, Target::Livez | Target::Readyz | Target::Metrics);
@@ -234,6 +233,7 @@ impl RequestHandler {
                 let ns = ns.map(|ns| namespace(Some(ns))).transpose()?;
                 watch::get(self, ns, parts).await
             }
+            Target::Snapshot { id } => range::release(self, id, query).await,
             Target::Namespaces => admin::namespaces(self, query).await,
             Target::Namespace { ns } => {
                 admin::namespace(self, &namespace(Some(ns))?, &parts.method, query).await

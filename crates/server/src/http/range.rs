@@ -7,21 +7,36 @@ use http::header::{ACCEPT, CONTENT_TYPE, VARY};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
 
-use crate::http::body::{JsonSink, ReplyBody, push_count};
+use crate::http::body::{JsonSink, ReplyBody, push_summary};
 use crate::http::query::Params;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
 use crate::http::{Reply, RequestHandler, empty, json_bytes, kv, written};
+
+/// `DELETE` of a snapshot.
+pub(crate) async fn release(
+    frontend: &RequestHandler,
+    id: &str,
+    query: Option<&str>,
+) -> Result<Reply> {
+    Params::parse(query, &[])?;
+    frontend.service.release_snapshot(id).await;
+    Ok(empty(StatusCode::NO_CONTENT))
+}
 
 /// `GET`: a page; with `Accept: application/x-ndjson` a stream that ends with a trailer line.
 pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> Result<Reply> {
     let allowed_params = [
         "start",
         "end",
+        "include_end",
         "prefix",
         "reverse",
         "limit",
         "max_bytes",
         "keys_only",
+        "count_only",
+        "snapshot",
+        "fingerprint",
         "parts",
         "cursor",
         "enc",
@@ -50,6 +65,9 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         max_bytes: params.size("max_bytes")?,
         cursor,
         consistency,
+        snapshot: params.flag("snapshot")?,
+        count_only: params.flag("count_only")?,
+        fingerprint: params.flag("fingerprint")?,
     };
     let is_stream = kv::accepts(parts, NDJSON);
     let takes_parts = params.flag("parts")?;
@@ -80,7 +98,7 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         let mut scan = frontend.service.page(query, sink).await?;
         let mut out = std::mem::take(&mut scan.sink.out);
         out.extend_from_slice(b"],");
-        push_count(&mut out, &scan);
+        push_summary(&mut out, &scan);
         out.push(b'}');
         json_bytes(StatusCode::OK, out)
     };

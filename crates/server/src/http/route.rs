@@ -1,8 +1,10 @@
 //! Maps paths to routes. Paths are matched before percent-decoding, because a key may contain any byte and an encoded
 //! slash in a namespace name is not a separator.
 
+use firn_api::code::Code;
 use firn_service::access::requirement::{READ, WRITE};
 use firn_service::access::{Requirement, Right};
+use firn_service::error::Error;
 use http::Method;
 
 /// The route of a path. Names and keys are still percent-encoded.
@@ -26,6 +28,9 @@ pub(crate) enum Target<'a> {
     },
     Watch {
         ns: Option<&'a str>,
+    },
+    Snapshot {
+        id: &'a str,
     },
     Namespaces,
     Namespace {
@@ -144,7 +149,7 @@ impl<'a> Target<'a> {
                     "users" => Self::Users,
                     "roles" => Self::Roles,
                     _ => match rest.strip_prefix("ns/") {
-                        None => Self::access(rest).or_else(|| Self::data(None, rest))?,
+                        None => Self::named(rest).or_else(|| Self::data(None, rest))?,
                         Some(rest) => match rest.split_once('/') {
                             None => Self::Namespace { ns: rest },
                             Some((ns, rest)) => Self::data(Some(ns), rest)?,
@@ -155,10 +160,11 @@ impl<'a> Target<'a> {
         })
     }
 
-    fn access(rest: &'a str) -> Option<Self> {
+    fn named(rest: &'a str) -> Option<Self> {
         let (kind, name) = rest.split_once('/')?;
         match kind {
             "users" => Some(Self::User { name }),
+            "snapshots" => Some(Self::Snapshot { id: name }),
             "roles" => Some(Self::Role { name }),
             "admin" => {
                 let name = name.strip_prefix("copies/")?;
@@ -195,7 +201,7 @@ impl<'a> Target<'a> {
             }
             Self::Range { .. } => &[Method::GET, Method::HEAD, Method::DELETE],
             Self::Watch { .. } | Self::TempCheckpoint { file: Some(_), .. } => &[Method::GET],
-            Self::TempCheckpoint { file: None, .. } => &[Method::DELETE],
+            Self::TempCheckpoint { file: None, .. } | Self::Snapshot { .. } => &[Method::DELETE],
             Self::Shards(ShardRoute::Status | ShardRoute::Owner) => &[Method::GET, Method::HEAD],
             Self::Shards(ShardRoute::Map) => &[Method::GET, Method::HEAD],
             Self::Shards(ShardRoute::Moves) => &[Method::GET, Method::HEAD, Method::POST],
@@ -239,6 +245,8 @@ impl<'a> Target<'a> {
             // The console holds no data. It fetches everything with its user's credentials.
             Self::Livez | Self::Readyz | Self::Console { .. } => Requirement::Open,
             Self::Metrics => Requirement::Metrics,
+            // A snapshot belongs to its user.
+            Self::Snapshot { .. } => Requirement::Authenticated,
             // Each command checks its own permissions.
             Self::Command { .. } => Requirement::Authenticated,
             Self::OpenApi | Self::Namespaces | Self::Status | Self::ConsolePermissions => {
@@ -284,6 +292,7 @@ impl<'a> Target<'a> {
             Self::Key { .. } => "get",
             Self::Range { .. } if *method == Method::DELETE => "delete_range",
             Self::Range { .. } => "range",
+            Self::Snapshot { .. } => "release_snapshot",
             Self::Batch { .. } => "batch",
             Self::Mget { .. } => "mget",
             Self::Command { .. } => "command",
@@ -314,6 +323,40 @@ impl<'a> Target<'a> {
             Self::OpenApi => "openapi",
         }
     }
+}
+
+/// Whether a path belongs to one of the five legacy APIs, and not to the native one.
+pub(crate) fn is_legacy_path(path: &str) -> bool {
+    const PATHS: [&str; 9] = [
+        "/",
+        "/batchput",
+        "/delete",
+        "/health-check",
+        "/kv",
+        "/put",
+        "/range",
+        "/read",
+        "/readrange",
+    ];
+    const KV_PREFIX: &str = "/kv/";
+    if let Some(key) = path.strip_prefix("/v1/") {
+        return !key.contains('/') && Target::parse(path).is_none();
+    }
+    let prefix = path.get(..KV_PREFIX.len()).unwrap_or_default();
+    prefix.eq_ignore_ascii_case(KV_PREFIX)
+        || PATHS.iter().any(|known| path.eq_ignore_ascii_case(known))
+}
+
+/// The error for a path that has no [`Target`].
+pub(crate) fn not_found(path: &str) -> Error {
+    let mut detail = String::from(
+        "no route matches this path; the web console is at /ui, and /openapi.json lists all routes",
+    );
+    if is_legacy_path(path) {
+        detail
+            .push_str("; if this request is for a legacy API, start the server with --legacy-apis");
+    }
+    Error::new(Code::RouteNotFound, detail)
 }
 
 #[cfg(test)]

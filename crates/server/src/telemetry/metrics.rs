@@ -842,6 +842,10 @@ impl Collector for EngineCollector {
         to.encode_descriptor("request_body_bytes", help, None, MetricType::Gauge)?
             .encode_gauge(&inflight)?;
 
+        let help = "Snapshots kept for further pages of ranges";
+        to.encode_descriptor("range_snapshots", help, None, MetricType::Gauge)?
+            .encode_gauge(&self.core.range_snapshots())?;
+
         let help = "Clients tracked by the rate limiter";
         to.encode_descriptor("rate_clients", help, None, MetricType::Gauge)?
             .encode_gauge(&self.core.rate_clients())?;

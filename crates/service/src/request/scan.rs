@@ -1,11 +1,25 @@
 //! Range scans: pages, cursors and streams.
 
+use firn_replica::transport::BoxFuture;
 use firn_store::error::Result;
 
 pub use crate::range_scan::{RangeQuery, RangeScan, Sink};
-use crate::service::Service;
+use crate::service::{Core, Service};
+
+impl Core {
+    /// The number of snapshots that this node keeps for further pages.
+    pub fn range_snapshots(&self) -> u64 {
+        self.inner.range_reader.snapshots.count() as u64
+    }
+}
 
 impl Service {
+    /// Frees a snapshot of the caller before it expires. Any other ID has no effect.
+    pub fn release_snapshot<'a>(&'a self, id: &'a str) -> BoxFuture<'a, ()> {
+        let snapshots = &self.inner.range_reader.snapshots;
+        Box::pin(snapshots.release(self.caller().name(), id))
+    }
+
     /// Reads one page into `sink`. The returned scan is finished and holds the next cursor.
     ///
     /// # Errors

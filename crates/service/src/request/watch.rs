@@ -530,7 +530,7 @@ impl Service {
         query: &WatchQuery,
     ) -> Result<(Permit, OwnedSemaphorePermit)> {
         for bound in [&query.range.start, &query.range.end].into_iter().flatten() {
-            limits::key(self.store().limits(), bound)?;
+            limits::bound(self.store().limits(), bound)?;
         }
         if let Some(name) = &query.namespace {
             self.store().check_name(name)?;

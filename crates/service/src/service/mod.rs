@@ -34,6 +34,7 @@ use crate::command::router::scripts::ScriptsCall;
 use crate::compactions::Compactions;
 use crate::namespaces::Namespaces;
 use crate::range_scan::RangeReader;
+use crate::range_scan::snapshots::SnapshotCall;
 use crate::temp_checkpoints::TempCheckpoints;
 
 /// The service without a caller: its components, but no requests. Cheap to clone.
@@ -74,9 +75,10 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    /// Serves the calls between shards that concern Redis commands.
+    /// Serves the calls between shards that concern snapshots and Redis commands.
     fn register_calls(&self) {
         let rpc = &self.shards.rpc;
+        rpc.register::<SnapshotCall>(&self.range_reader.snapshots);
         rpc.register::<PublishCall>(&self.publisher);
         rpc.register::<CountCall>(&self.key_counter);
         rpc.register::<KeyspaceCall>(&self.key_counter);

@@ -17,6 +17,7 @@ fn every_kind_of_call_is_served() {
         120..=122,
         140..=141,
         150..=157,
+        170..=173,
     ];
     let expected: Vec<u8> = kinds.into_iter().flatten().collect();
     assert_eq!(core().shards().rpc.served_kinds(), expected);

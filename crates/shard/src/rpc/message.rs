@@ -90,6 +90,13 @@ pub mod kind {
     pub(crate) const ORIGINAL: u8 = 156;
     pub(crate) const BUILD: u8 = 157;
 
+    // Snapshots of paged ranges: 170 to 179.
+    pub(crate) const EXPIRE: u8 = 170;
+    pub(crate) const KEEP: u8 = 171;
+    pub(crate) const READ_KEPT: u8 = 172;
+    /// Uses a snapshot that the receiver holds for a client.
+    pub const SNAPSHOT: u8 = 173;
+
     // The balancer: 140 to 149.
     pub(crate) const SURVEY: u8 = 140;
     pub(crate) const BALANCER: u8 = 141;

@@ -16,6 +16,7 @@ use firn_replica::shard::{Intent, ShardState, Span};
 use firn_replica::{ReadLevel, wire_struct};
 use firn_store::backend::{Consistency, find_namespace};
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
+use firn_store::store::read::SnapshotTime;
 use tokio::time::sleep;
 
 use crate::rpc::message::{Serve, call, kind};
@@ -30,7 +31,7 @@ const PIN_PATIENCE: Duration = Duration::from_secs(5);
 /// How often that node looks at its pins.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The most pins that a node keeps.
-const MAX_PINS: usize = 4_096;
+pub(super) const MAX_PINS: usize = 4_096;
 /// After a hold that delayed writes, writers are left alone for this many times its duration, up to [`MAX_PAUSE`].
 pub(super) const PAUSE_FACTOR: u32 = 4;
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(250);
@@ -218,12 +219,14 @@ impl Scanner {
             view,
             namespaces,
             time,
+            fixed_time: None,
         })
     }
 
     /// Keeps a pin for later requests, and returns its ID. IDs are random, so none is valid after a restart.
     pub(super) fn keep_pin(&self, pin: Arc<Pin>, hold: Option<WriteHold>) -> Result<u64> {
         let id = self.store.random();
+        let time = Arc::new(SnapshotTime::now(&self.store, &pin.view.db));
         let used_at = self.store.clock().monotonic();
         let mut slots = self.pins.slots.lock();
         if slots.len() >= MAX_PINS {
@@ -232,7 +235,14 @@ impl Scanner {
             );
             return Err(Error::overloaded(detail, RETRY_LATER_MS));
         }
-        slots.insert(id, PinSlot { pin, hold, used_at });
+        let slot = PinSlot {
+            pin,
+            hold,
+            time,
+            is_kept: false,
+            used_at,
+        };
+        slots.insert(id, slot);
         Ok(id)
     }
 
@@ -268,8 +278,9 @@ impl Scanner {
 
     /// Waits until no reader is using a pin of this node.
     pub(crate) async fn let_readers_finish(&self) {
-        let is_in_use =
-            |slot: &PinSlot| self.store.clock().monotonic() < slot.used_at + PIN_PATIENCE;
+        let is_in_use = |slot: &PinSlot| {
+            !slot.is_kept && self.store.clock().monotonic() < slot.used_at + PIN_PATIENCE
+        };
         let has_readers = || self.pins.slots.lock().values().any(is_in_use);
         while has_readers() {
             sleep(POLL_INTERVAL).await;

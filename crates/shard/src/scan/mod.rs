@@ -18,6 +18,8 @@
 //! | `read` | the owner's side of reading ranges |
 //! | `cut` | the reader's side of the steps above: shared and paced rounds, and their retries |
 //! | `range` | pages and streams |
+//! | `kept` | the owner's side of a pin that serves several pages |
+//! | `snapshot` | the snapshot of all pages of a range, with or without shards |
 //! | `keys` | multi-gets |
 //! | `search` | searches of secondary indexes |
 //!
@@ -37,14 +39,16 @@
 
 mod cut;
 pub(crate) mod get;
+pub(super) mod kept;
 pub(super) mod keys;
 pub(super) mod mark;
 mod overdue;
 mod overlay;
 pub(crate) mod pins;
 pub mod range;
-pub(super) mod read;
+pub mod read;
 pub(super) mod search;
+pub mod snapshot;
 
 use std::sync::Arc;
 

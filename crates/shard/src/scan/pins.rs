@@ -11,6 +11,7 @@ use firn_replica::shard::{ShardId, ShardView, Span, TxnId};
 use firn_replica::wire_struct;
 use firn_store::error::Error;
 use firn_store::store::overdue::ReadTime;
+use firn_store::store::read::SnapshotTime;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -26,6 +27,8 @@ pub(crate) struct Pin {
     pub(crate) namespaces: BTreeMap<String, Namespace>,
     /// Its readers get no key that was due by this time.
     pub(crate) time: ReadTime,
+    /// If this is set, nothing expires after it.
+    pub(crate) fixed_time: Option<Arc<SnapshotTime>>,
 }
 
 /// A pin that a reader refers to by its ID.
@@ -34,6 +37,10 @@ pub(crate) struct PinSlot {
     pub(crate) pin: Arc<Pin>,
     /// Set between `Mark` and `Confirm`.
     pub(crate) hold: Option<WriteHold>,
+    /// When the pin was stored.
+    pub(crate) time: Arc<SnapshotTime>,
+    /// Whether it waits for a client's next page. A node that stops does not wait for that.
+    pub(crate) is_kept: bool,
     /// The monotonic time of its last request.
     pub(crate) used_at: Duration,
 }

@@ -55,6 +55,11 @@ impl Selection {
 }
 
 impl ShardedScan {
+    /// The first read of this scan from a [snapshot](crate::scan::snapshot).
+    pub fn first_selection(&self) -> Selection {
+        self.selection(vec![self.span.clone()], self.demand())
+    }
+
     fn selection(&self, spans: Vec<Span>, demand: Demand) -> Selection {
         Selection {
             namespace: self.namespace.clone(),

@@ -24,11 +24,11 @@ use crate::scan::overlay::{Overlay, WrittenValues};
 use crate::scan::pins::Pin;
 
 /// A reply ends with the entry that brings it to this size.
-const REPLY_BYTES: usize = 1 << 20;
+pub(super) const REPLY_BYTES: usize = 1 << 20;
 
 /// What to read. It is the last item of its message.
 #[derive(Clone, Debug)]
-pub(super) struct Selection {
+pub struct Selection {
     pub(super) namespace: String,
     /// Spans that the shard owns, in the order of the scan. None is empty.
     pub(super) spans: Vec<Span>,
@@ -77,7 +77,7 @@ impl Wire for Selection {
 
 /// The first entries of a span. A reply has one for each of its first spans, and only the last may have a rest.
 #[derive(Debug)]
-pub(crate) struct Portion {
+pub struct Portion {
     pub(super) chunk: Chunk,
     /// The part of the span that was not read.
     pub(super) rest: Option<Span>,
@@ -95,6 +95,19 @@ impl Portion {
         }
         Ok(())
     }
+}
+
+/// What is left of a span once a scan has read `entry`. That includes its key, if further parts follow.
+pub(super) fn rest_after(entry: &EntryRef<'_>, span: &Span, reverse: bool) -> Option<Span> {
+    let has_more_parts = NextPart::after(entry).is_some();
+    let after = successor(entry.key);
+    let rest = match (reverse, has_more_parts) {
+        (false, false) => Span::new(&after, span.end.as_deref()),
+        (false, true) => Span::new(entry.key, span.end.as_deref()),
+        (true, false) => Span::new(&span.start, Some(entry.key)),
+        (true, true) => Span::new(&span.start, Some(&after)),
+    };
+    Some(rest).filter(|rest| !rest.is_empty())
 }
 
 call! {
@@ -115,7 +128,11 @@ impl Serve for ReadCall {
     type Server = Scanner;
 
     async fn serve(self, scanner: &Arc<Scanner>) -> Result<Self::Reply> {
-        let pin = scanner.with_pin(self.pin, |slot| Arc::clone(&slot.pin))?;
+        let pin = scanner.with_pin(self.pin, |slot| {
+            // Reads that shared a round of marks share its pins.
+            slot.is_kept = false;
+            Arc::clone(&slot.pin)
+        })?;
         scanner.read_pin(pin, self.committed, self.selection).await
     }
 }
@@ -179,7 +196,11 @@ impl Pin {
     pub(super) fn snapshot_of(&self, name: &str) -> Result<CollectionSnapshot> {
         let snapshot = self.view.snapshot.clone();
         let namespace = self.namespace(name)?.clone();
-        CollectionSnapshot::new(&self.view.db, snapshot, namespace)
+        let mut snapshot = CollectionSnapshot::new(&self.view.db, snapshot, namespace)?;
+        if let Some(time) = &self.fixed_time {
+            snapshot.fix_field_time(time);
+        }
+        Ok(snapshot)
     }
 }
 
@@ -208,7 +229,7 @@ impl Scanner {
         }
     }
 
-    async fn read_pin(
+    pub(super) async fn read_pin(
         self: &Arc<Self>,
         pin: Arc<Pin>,
         committed: Vec<TxnId>,
@@ -246,7 +267,11 @@ impl Scanner {
         let detail = selection.detail;
         let keys_only = matches!(detail, Detail::Keys | Detail::Types);
         let namespace = pin.namespace(&selection.namespace)?;
-        let now_ms = self.members.shard_node()?.applied_time_ms();
+        let frozen = pin.fixed_time.as_ref().map(|time| time.freeze());
+        let now_ms = match &frozen {
+            Some(frozen) => frozen.time_ms(),
+            None => self.members.shard_node()?.applied_time_ms(),
+        };
         let overlay = Overlay::new(&pin.view.state, committed, namespace.id(), now_ms);
         let mut written = WrittenValues::new(self, pin, &selection.namespace, committed);
         // The reader's node has checked the permissions.
@@ -312,14 +337,7 @@ impl Scanner {
                 let has_more_parts = NextPart::after(&entry).is_some();
                 let is_full = demand.after(&chunk).is_met() || chunk.encoded_bytes() >= room;
                 if has_more_parts || is_full {
-                    let after = successor(entry.key);
-                    let rest = match (reverse, has_more_parts) {
-                        (false, false) => Span::new(&after, span.end.as_deref()),
-                        (false, true) => Span::new(entry.key, span.end.as_deref()),
-                        (true, false) => Span::new(&span.start, Some(entry.key)),
-                        (true, true) => Span::new(&span.start, Some(&after)),
-                    };
-                    let rest = Some(rest).filter(|rest| !rest.is_empty());
+                    let rest = rest_after(&entry, span, reverse);
                     portions.push(Portion { chunk, rest });
                     return Ok(portions);
                 }

@@ -46,6 +46,7 @@ use crate::rpc::Rpc;
 use crate::rpc::outage::LeaderCall;
 use crate::scan::Scanner;
 use crate::scan::get::GetCall;
+use crate::scan::kept::{ExpireCall, KeepCall, ReadKeptCall};
 use crate::scan::keys::KeysCall;
 use crate::scan::mark::{ConfirmCall, MarkCall, RenewCall};
 use crate::scan::read::{ReadAloneCall, ReadCall};
@@ -161,6 +162,9 @@ impl Shards {
         rpc.register::<RenewCall>(&self.scanner);
         rpc.register::<ReadAloneCall>(&self.scanner);
         rpc.register::<ReadCall>(&self.scanner);
+        rpc.register::<ExpireCall>(&self.scanner);
+        rpc.register::<KeepCall>(&self.scanner);
+        rpc.register::<ReadKeptCall>(&self.scanner);
         rpc.register::<ChangeCall>(&self.catalog);
         rpc.register::<CopyCall>(&self.catalog);
         rpc.register::<FetchCall>(&self.catalog);

@@ -7,7 +7,7 @@ use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, StoreId};
+use firn_replica::shard::{ShardId, StoreId, TxnId};
 use firn_store::error::{Error, Result};
 
 use crate::watch::changes::{ChangePage, Event, Item, KeyChange};
@@ -75,6 +75,8 @@ pub(super) struct Merge {
     pub(super) streams: BTreeMap<ShardId, Stream>,
     drops: VecDeque<PendingDrop>,
     batch: Option<(ShardId, u64)>,
+    /// The transactions of [`Token::included`], by their shard and their name in changes.
+    included: BTreeMap<(ShardId, String), TxnId>,
     /// The shard of the last change.
     last: ShardId,
 }
@@ -94,12 +96,14 @@ impl Merge {
             };
             (shard, stream)
         };
+        let named = |(shard, id): (ShardId, TxnId)| ((shard, id.to_string()), id);
         Self {
             store: token.store,
             highest: token.highest,
             streams: token.shards.into_iter().map(stream).collect(),
             drops: token.drops.into(),
             batch: token.batch,
+            included: token.included.into_iter().map(named).collect(),
             last: CATALOG_SHARD,
         }
     }
@@ -117,6 +121,11 @@ impl Merge {
             shards: self.streams.iter().map(position).collect(),
             drops: self.drops.iter().cloned().collect(),
             batch: self.batch,
+            included: self
+                .included
+                .iter()
+                .map(|((shard, _), id)| (*shard, *id))
+                .collect(),
         }
     }
 
@@ -247,10 +256,19 @@ impl Merge {
         Some(Delivery::Change(shard, version, change))
     }
 
-    /// Passes a shard's first item, unless it is a change or must wait. Returns whether it did.
+    /// Passes a shard's first item, unless it is a change to deliver or must wait. Returns whether it did.
     fn pass(&mut self, shard: ShardId) -> Result<bool> {
         let first = self.streams.get(&shard).and_then(|it| it.items.front());
         match first.map(|item| &item.event) {
+            Some(Event::Change { change }) if !self.included.is_empty() => {
+                let part = (shard, change.txn.clone().unwrap_or_default());
+                if !self.included.contains_key(&part) {
+                    return Ok(false);
+                }
+                if !change.more {
+                    self.included.remove(&part);
+                }
+            }
             None | Some(Event::Change { .. }) => return Ok(false),
             Some(&Event::Accept { source, after }) if !planted::is(Bug::WatchSkipsAccept) => {
                 self.learn_of(source);

@@ -1,22 +1,33 @@
 //! The position of a watch over shards. Clients get it as a *token*: this layout in base64url without padding.
 //!
 //! ```text
-//! version u8 (1) | the encoding of `Token` | the low 4 bytes of the XXH3 hash of all that, little-endian
+//! version u8 | the encoding of `Token` | the low 4 bytes of the XXH3 hash of all that, little-endian
 //! ```
+//!
+//! Version 2 is used only while `Token::included` is not empty. Version 1 lacks that last field.
 //!
 //! The checksum guards against mistakes. A forged token gives no access, because the watch's filter is checked.
 
 use std::collections::BTreeMap;
 
+use firn_api::code::Code;
 use firn_api::text::{base64url_decode, base64url_encode};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, StoreId};
+use firn_replica::shard::{ShardId, StoreId, TxnId};
 use firn_replica::wire::Wire;
 use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::members::list::Phase;
+use crate::scan::snapshot::{RangeSnapshot, SnapshotPosition};
+
 const VERSION: u8 = 1;
+const VERSION_WITH_INCLUDED: u8 = 2;
+/// The encoding of an empty list.
+const EMPTY_LIST: u8 = 0;
+/// The token of a snapshot whose position is not known.
+const UNAVAILABLE: &str = "unavailable";
 /// The most shards, and the most pending drops, that a client's token may list.
 const MAX_ENTRIES: usize = 1_024;
 
@@ -56,13 +67,16 @@ pub struct Token {
     pub(super) drops: Vec<PendingDrop>,
     /// The shard and the last version of a batch that is partly delivered. Its other changes come first.
     pub(super) batch: Option<(ShardId, u64)>,
+    /// The parts of transactions that are not delivered, because the snapshot that the watch continues has them.
+    pub(super) included: Vec<(ShardId, TxnId)>,
 }
 wire_struct!(Token {
     store,
     highest,
     shards,
     drops,
-    batch
+    batch,
+    included
 });
 
 fn checksum(bytes: &[u8]) -> [u8; 4] {
@@ -80,24 +94,39 @@ impl Token {
             shards: [(CATALOG_SHARD, Position { next, catalog })].into(),
             drops: Vec::new(),
             batch: None,
+            included: Vec::new(),
         }
     }
 
     /// The text form.
     pub fn encode(&self) -> String {
-        let mut bytes = vec![VERSION];
+        let mut bytes = vec![VERSION_WITH_INCLUDED];
         self.put(&mut bytes);
+        if self.included.is_empty() {
+            bytes[0] = VERSION;
+            bytes.pop();
+        }
         bytes.extend(checksum(&bytes));
         base64url_encode(&bytes)
     }
 
     /// Parses the text form, or fails with an error for the client.
     pub fn decode(text: &str) -> Result<Self> {
+        if text == UNAVAILABLE {
+            let detail = "a shard was down when the range was read, so no watch can continue it; read the range \
+                          again when all shards are up";
+            return Err(Error::new(Code::VersionTooOld, detail));
+        }
         let decode = || {
             let bytes = base64url_decode(text).ok()?;
             let (body, sum) = bytes.split_last_chunk::<4>()?;
             let body = Some(body).filter(|body| checksum(body) == *sum)?;
-            Self::from_bytes(body.strip_prefix(&[VERSION])?).filter(Self::is_valid)
+            let token = match body.split_first()? {
+                (&VERSION, fields) => Self::from_bytes(&[fields, &[EMPTY_LIST]].concat()),
+                (&VERSION_WITH_INCLUDED, fields) => Self::from_bytes(fields),
+                _ => None,
+            };
+            token.filter(Self::is_valid)
         };
         decode().ok_or_else(|| {
             Error::invalid(
@@ -116,9 +145,49 @@ impl Token {
     }
 }
 
+impl RangeSnapshot {
+    /// The token from which a watch of the same range delivers exactly the later changes. Without shards, it is the
+    /// next version in decimal.
+    pub fn watch_token(&self) -> String {
+        let (store, pins) = match &self.position {
+            SnapshotPosition::Version(version) => return (version.0 + 1).to_string(),
+            SnapshotPosition::Shards(store, pins) => (*store, pins),
+            SnapshotPosition::Unknown => return UNAVAILABLE.to_owned(),
+        };
+        let mut token = Token::of_version(store, 1);
+        for info in pins.values().flat_map(|pin| &pin.shards) {
+            token.highest = info.shard;
+            if info.phase == Phase::Joining {
+                token.shards.insert(info.shard, Position::default());
+            }
+        }
+        for (&shard, pin) in pins {
+            let position = Position {
+                next: pin.version.0 + 1,
+                catalog: pin.catalog,
+            };
+            token.shards.insert(shard, position);
+            token
+                .included
+                .extend(pin.included.iter().map(|id| (shard, *id)));
+        }
+        token.encode()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn golden_token_with_an_included_transaction() {
+        let mut token = Token::of_version(7, 3);
+        token.included.push((0, TxnId { high: 8, low: 9 }));
+        let text = token.encode();
+        let body = [2, 7, 0, 1, 0, 3, 0, 0, 0, 1, 0, 8, 9];
+        assert_eq!(base64url_decode(&text).unwrap()[..body.len()], body);
+        assert_eq!(Token::decode(&text), Ok(token));
+    }
 
     #[test]
     fn golden_token() {

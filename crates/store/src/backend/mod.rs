@@ -139,6 +139,8 @@ pub trait Node: Replicator + fmt::Debug {
         message: Bytes,
         may_be_slow: bool,
     ) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>>;
+    /// Sends a message once to another node. Without an answer, it may or may not have arrived.
+    fn call_member(&self, id: NodeId, message: Bytes) -> BoxFuture<'_, Option<Bytes>>;
     /// Broadcasts a message to all other nodes. Unreachable nodes miss it.
     fn broadcast(&self, message: &Bytes);
     /// Registers the handler of requests that other nodes forward.
@@ -228,6 +230,10 @@ impl Node for firn_replica::Node {
 
     fn can_forward(&self) -> bool {
         self.can_forward()
+    }
+
+    fn call_member(&self, id: NodeId, message: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        self.call_member(id, message)
     }
 
     fn broadcast(&self, message: &Bytes) {

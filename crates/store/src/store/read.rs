@@ -3,7 +3,8 @@
 use std::ops::Bound;
 
 use firn_engine::{
-    Db, Entry, EntryPart, Namespace, Scan, ScanOptions, SelectPart, SeqNo, Snapshot,
+    Db, Entry, EntryPart, FrozenTime, Namespace, PinnedTime, Scan, ScanOptions, SelectPart, SeqNo,
+    Snapshot,
 };
 use firn_replica::transport::BoxFuture;
 
@@ -15,12 +16,38 @@ use crate::range::{PendingWrites, RangeIter, is_empty, successor};
 use crate::store::Store;
 use crate::store::system::subkey_namespace_name;
 
+/// How often a snapshot is taken until the expiry horizon has stood still meanwhile.
+const MAX_SNAPSHOT_ATTEMPTS: usize = 8;
+
+/// The time of a snapshot in which nothing expires later. Compactions keep what was alive then.
+#[derive(Debug)]
+pub struct SnapshotTime {
+    keys: PinnedTime,
+    /// The time by which the fields of hashes expire, in Unix milliseconds.
+    fields_ms: u64,
+}
+
+impl SnapshotTime {
+    /// Pins the present in a database of `store`.
+    pub fn now(store: &Store, db: &Db) -> Self {
+        let (_, keys) = db.freeze_and_pin_time();
+        let fields_ms = store.time_ms();
+        Self { keys, fields_ms }
+    }
+
+    /// Makes the reads of this thread judge the expiry of keys by this time.
+    pub fn freeze(&self) -> FrozenTime {
+        self.keys.freeze()
+    }
+}
+
 /// A snapshot of a namespace and of its collections' subkeys, for commands that read more than one entry.
 #[derive(Clone, Debug)]
 pub struct CollectionSnapshot {
     pub(super) snapshot: Snapshot,
     pub(super) namespace: Namespace,
     subkeys: Option<Namespace>,
+    field_time_ms: Option<u64>,
 }
 
 impl CollectionSnapshot {
@@ -30,7 +57,23 @@ impl CollectionSnapshot {
             subkeys: find_namespace(db, &subkey_namespace_name(namespace.id().0))?,
             snapshot,
             namespace,
+            field_time_ms: None,
         })
+    }
+
+    /// Makes the fields of hashes expire by `time`.
+    pub fn fix_field_time(&mut self, time: &SnapshotTime) {
+        self.field_time_ms = Some(time.fields_ms);
+    }
+
+    /// The time by which the fields of hashes expire, in Unix milliseconds, unless that is the present.
+    pub fn field_time_ms(&self) -> Option<u64> {
+        self.field_time_ms
+    }
+
+    /// The last version that the snapshot includes.
+    pub fn version(&self) -> SeqNo {
+        self.snapshot.seqno()
     }
 
     /// Reads a top-level key. The caller must have checked permissions.
@@ -193,7 +236,32 @@ impl Store {
             snapshot: db.snapshot(),
             namespace,
             subkeys,
+            field_time_ms: None,
         })
+    }
+
+    /// Like [`Store::snapshot_of`], and pins the time of the snapshot too.
+    ///
+    /// # Errors
+    /// The namespace was dropped.
+    pub fn snapshot_with_time(
+        &self,
+        ns: &ScopedNamespace,
+    ) -> Result<(CollectionSnapshot, SnapshotTime)> {
+        let (db, namespace) = self.backend.resolve_namespace(&ns.namespace)?;
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let time = SnapshotTime::now(self, &db);
+            let snapshot = db.snapshot();
+            // An earlier time could show a key beside a write that has followed its expiry.
+            let is_exact = time.freeze().time_ms() == db.expiry_horizon_ms();
+            if is_exact || attempts == MAX_SNAPSHOT_ATTEMPTS {
+                let mut snapshot = CollectionSnapshot::new(&db, snapshot, namespace)?;
+                snapshot.fix_field_time(&time);
+                return Ok((snapshot, time));
+            }
+        }
     }
 
     /// Estimates the number of keys in a namespace.

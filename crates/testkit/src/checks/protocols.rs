@@ -176,6 +176,7 @@ impl Protocols {
             .replace("{ns}", ns)
             .replace("{name}", "x")
             .replace("{copy}", "x")
+            .replace("{snapshot}", "x")
             .replace("{file}", "x");
         assert!(!target.contains('{'), "{target}: unknown path parameter");
         let body = match (method, target.rsplit('/').next()) {

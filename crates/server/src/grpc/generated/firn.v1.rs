@@ -326,6 +326,16 @@ pub struct RangeRequest {
     pub cursor: ::prost::alloc::string::String,
     #[prost(enumeration = "Consistency", tag = "8")]
     pub consistency: i32,
+    /// Read all pages from one snapshot. Set it for each page. Any node continues a cursor, or fails
+    /// with OUT_OF_RANGE and the reason snapshot_expired.
+    #[prost(bool, tag = "9")]
+    pub snapshot: bool,
+    /// Count the entries, up to limit, and return none.
+    #[prost(bool, tag = "10")]
+    pub count_only: bool,
+    /// Return a fingerprint.
+    #[prost(bool, tag = "11")]
+    pub fingerprint: bool,
 }
 /// One chunk of a scan: about 128 KiB, or a single larger entry. The result is complete only if the
 /// call ends with OK.
@@ -336,6 +346,27 @@ pub struct RangeResponse {
     /// Cursor for the next page. Set only in the last message, if limit, max_bytes or a lost shard ended the scan.
     #[prost(string, tag = "2")]
     pub next_cursor: ::prost::alloc::string::String,
+    /// With count_only: the number of entries. Like the fields below, it is set only in the last message.
+    #[prost(uint64, optional, tag = "3")]
+    pub count: ::core::option::Option<u64>,
+    /// With snapshot, if there is a next page: the ID for ReleaseSnapshot.
+    #[prost(string, tag = "4")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// With snapshot: the token from which a watch of this range delivers exactly the later changes.
+    #[prost(string, tag = "5")]
+    pub watch_token: ::prost::alloc::string::String,
+    /// With fingerprint: lets a batch require that the part of the range in this page is unchanged.
+    #[prost(string, tag = "6")]
+    pub fingerprint: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleaseSnapshotRequest {
+    /// From a RangeResponse.
+    #[prost(string, tag = "1")]
+    pub snapshot: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleaseSnapshotResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeRequest {

@@ -18,6 +18,7 @@ mod repair;
 mod scans;
 mod script_load;
 mod search;
+mod snapshots;
 mod stops;
 mod transactions;
 mod waiting;

@@ -9,4 +9,5 @@ mod fuzz;
 mod http2;
 mod keys;
 mod range;
+mod snapshots;
 pub(crate) mod watch;

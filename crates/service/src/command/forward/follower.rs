@@ -249,6 +249,10 @@ impl Node for Follower {
         None
     }
 
+    fn call_member(&self, _: NodeId, _: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(ready(None))
+    }
+
     fn broadcast(&self, _: &Bytes) {}
 
     fn register_call_handler(&self, _: CallHandler) {}

@@ -24,6 +24,7 @@ use firn_store::error::{Error, RETRY_SOON_MS};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
+use crate::range_scan::snapshots::SNAPSHOT_CALL;
 use crate::service::Core;
 
 /// A forwarded command waits for data at most this long, and its node then sends it again. If that node is cut off,
@@ -120,6 +121,9 @@ impl Core {
         if let Some(published) = wire::decode_published(message) {
             subscribers.inspect(|subscribers| subscribers.deliver(published));
             return Vec::new();
+        }
+        if let [SNAPSHOT_CALL, call @ ..] = message {
+            return self.inner.range_reader.snapshots.answer(call).await;
         }
         if message == [UPGRADE_FOR_SHARDS] {
             return self.shards().admin.answer_upgrade().await;

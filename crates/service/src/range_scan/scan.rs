@@ -1,60 +1,35 @@
-//! Range scans: pages, cursors and streams.
+//! A scan in progress.
 //!
-//! A [`RangeScan`] is a scan in progress. It runs on the blocking pool one chunk at a time, and holds no thread while
-//! the front end sends the chunk. Dropping it frees the engine's scan. Entries go to the front end's [`Sink`], which
-//! encodes them without an intermediate copy.
+//! A [`RangeScan`] runs on the blocking pool one chunk at a time, and holds no thread while the front end sends the
+//! chunk. Dropping it frees the engine's scan. Entries go to the front end's [`Sink`], which encodes them in place.
 //!
-//! Each page reads its own snapshot. A stream reads one snapshot throughout. On a sharded store, the entries may come
-//! from other nodes. They are then fetched asynchronously, between the runs on the blocking pool.
+//! The entries of other shards and of kept snapshots are fetched asynchronously, between the runs on the blocking pool.
 //!
 //! A scan pauses in the same way at its first [overdue](firn_store::store::overdue) key. It cannot start again, so it
 //! then leaves out the overdue keys that have lapsed, and keeps those that were written since its snapshot.
 
 use std::collections::VecDeque;
-use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use firn_api::code::Code;
-use firn_api::cursor;
-use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
-use firn_engine::ScanOptions;
-use firn_redis::Redis;
 use firn_redis::kv_view::collections::{Detail, TypedValues};
 use firn_redis::object::part::NextPart;
 use firn_redis::wire::chunk::Chunk;
-use firn_shard::Shards;
-use firn_shard::scan::Scanner;
-use firn_shard::scan::range::{ChunkSource, ScanReader, ShardedEntries, ShardedScan};
-use firn_store::access::{Caller, Right};
-use firn_store::backend::{Consistency, ScopedNamespace};
+use firn_shard::scan::range::ChunkSource;
+use firn_store::Store;
 use firn_store::error::{Error, Result};
+use firn_store::fingerprint::{EntryHash, Fingerprint};
 use firn_store::permit::Permit;
-use firn_store::range::{EntryRef, Range, RangeIter, span_of};
+use firn_store::range::{Bounds, EntryRef, Range, RangeIter, end_after, span_of};
 use firn_store::store::overdue::{MAX_EXPIRY_WAIT, ReadTime};
 use firn_store::store::read::CollectionSnapshot;
-use firn_store::{Store, limits};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// The parameters of a scan.
-#[derive(Clone, Debug, Default)]
-pub struct RangeQuery {
-    /// The namespace.
-    pub namespace: String,
-    /// The key range.
-    pub range: Range,
-    /// Whether to scan in descending key order.
-    pub reverse: bool,
-    /// Whether to omit values.
-    pub keys_only: bool,
-    /// Maximum number of entries.
-    pub limit: Option<u64>,
-    /// Maximum total bytes of keys and values. The first entry is always returned.
-    pub max_bytes: Option<u64>,
-    /// The cursor of the previous page.
-    pub cursor: Option<String>,
-    /// The consistency level of the read.
-    pub consistency: Consistency,
-}
+use crate::range_scan::query::RangeQuery;
+use crate::range_scan::snapshots::OpenSnapshot;
+
+/// A count leaves the blocking pool after this many entries, so that it can be cancelled.
+const COUNT_STEP: u64 = 16_384;
 
 /// Receives the entries of a scan.
 pub trait Sink: Send + 'static {
@@ -110,7 +85,7 @@ impl Unfinished {
     clippy::large_enum_variant,
     reason = "a scan has one, and it is mostly the large variant"
 )]
-enum Source {
+pub(super) enum Source {
     Local(RangeIter<'static>, TypedValues, CollectionSnapshot),
     Fetched {
         chunks: VecDeque<Chunk>,
@@ -120,6 +95,16 @@ enum Source {
         more: Option<Box<dyn ChunkSource>>,
     },
     Done,
+}
+
+impl Source {
+    pub(super) fn fetched(chunks: VecDeque<Chunk>, more: Option<Box<dyn ChunkSource>>) -> Self {
+        Self::Fetched {
+            chunks,
+            offset: 0,
+            more,
+        }
+    }
 }
 
 /// Whether a local scan has waited for its overdue keys.
@@ -135,8 +120,15 @@ pub struct RangeScan<S> {
     /// The receiver of the entries.
     pub sink: S,
     store: Arc<Store>,
-    query: RangeQuery,
-    source: Source,
+    pub(super) query: RangeQuery,
+    /// The range, without the part before the cursor.
+    pub(super) bounds: Bounds,
+    pub(super) source: Source,
+    pub(super) snapshot: Option<Arc<OpenSnapshot>>,
+    /// Covers the complete entries, if the query asks for a fingerprint.
+    hash: Option<EntryHash>,
+    /// Whether a limit has ended the scan before the end of its range.
+    has_more: bool,
     time: ReadTime,
     expiry_wait: ExpiryWait,
     entries_left: u64,
@@ -147,7 +139,7 @@ pub struct RangeScan<S> {
     unfinished: Option<Unfinished>,
     next_cursor: Option<String>,
     /// Set if a logged-in user streams the range. The user's permission is checked before each chunk.
-    permit: Option<Permit>,
+    pub(super) permit: Option<Permit>,
     /// Memory for the last chunk of a stream, if a large value has made it exceed its size.
     reservation: Option<OwnedSemaphorePermit>,
 }
@@ -162,7 +154,70 @@ impl<S> std::fmt::Debug for RangeScan<S> {
 }
 
 impl<S: Sink> RangeScan<S> {
-    /// How many entries went to the sink so far.
+    /// A scan that has no source yet.
+    pub(super) fn new(store: &Arc<Store>, query: RangeQuery, bounds: Bounds, sink: S) -> Self {
+        Self {
+            sink,
+            store: Arc::clone(store),
+            bounds,
+            source: Source::Done,
+            snapshot: None,
+            hash: query.fingerprint.then(EntryHash::default),
+            has_more: false,
+            time: store.read_time(query.consistency),
+            expiry_wait: ExpiryWait::NotNeeded,
+            entries_left: query.limit.unwrap_or(u64::MAX),
+            bytes_left: query.max_bytes.unwrap_or(u64::MAX),
+            count: 0,
+            last_key: None,
+            unfinished: None,
+            next_cursor: None,
+            permit: None,
+            reservation: None,
+            query,
+        }
+    }
+
+    /// The parameters of the scan.
+    pub fn query(&self) -> &RangeQuery {
+        &self.query
+    }
+
+    /// The ID of the snapshot that is kept for the next page.
+    pub fn snapshot_id(&self) -> Option<String> {
+        self.next_cursor.as_ref()?;
+        Some(self.snapshot.as_ref()?.id.to_string())
+    }
+
+    /// The token of a watch that continues the snapshot, if the query asks for one snapshot.
+    pub fn watch_token(&self) -> Option<&str> {
+        Some(&self.snapshot.as_ref()?.watch_token)
+    }
+
+    /// The fingerprint of what a finished scan has covered, if the query asks for it. Pages leave no gaps.
+    pub fn fingerprint(&self) -> Option<String> {
+        let hash = self.hash?;
+        let span = span_of(&self.bounds);
+        let mut range = Range::new(Some(span.start), span.end, None);
+        if self.has_more
+            && let Some(last_key) = &self.last_key
+        {
+            if self.query.reverse {
+                range.start = Some(last_key.clone());
+            } else {
+                range.end = end_after(last_key);
+            }
+        }
+        let namespace = self.query.namespace.clone();
+        let fingerprint = Fingerprint {
+            namespace,
+            range,
+            hash,
+        };
+        Some(fingerprint.to_token())
+    }
+
+    /// How many entries were found so far.
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -238,6 +293,7 @@ impl<S: Sink> RangeScan<S> {
             match source.next().await {
                 Ok(Some(chunk)) => chunks.push_back(chunk),
                 Ok(None) => *more = None,
+                Err(error) if error.code == Code::SnapshotExpired => return Err(error),
                 Err(error) => {
                     self.next_cursor = self.cursor();
                     return Err(error);
@@ -249,10 +305,35 @@ impl<S: Sink> RangeScan<S> {
 
     fn cursor(&self) -> Option<String> {
         let last_key = self.last_key.as_ref()?;
-        Some(cursor::encode(&self.query.fingerprint(), last_key))
+        let snapshot = self.snapshot.as_ref();
+        // The snapshot of a first page that fails is not kept.
+        if !self.has_more && snapshot.is_some_and(|snapshot| snapshot.is_first_page()) {
+            return None;
+        }
+        Some(
+            self.query
+                .cursor_after(last_key, snapshot.map(|snapshot| snapshot.id)),
+        )
     }
 
-    /// Scans until the sink holds `chunk_bytes`, the scan ends, or more entries must be fetched.
+    /// Ends the scan, and prepares the next page if there is one.
+    fn end(&mut self) -> Result<()> {
+        self.source = Source::Done;
+        if self.query.count_only {
+            return Ok(());
+        }
+        match &self.snapshot {
+            Some(snapshot) if self.has_more => snapshot.keep()?,
+            Some(snapshot) => snapshot.finish(),
+            None => {}
+        }
+        if self.has_more {
+            self.next_cursor = self.cursor();
+        }
+        Ok(())
+    }
+
+    /// Scans until the sink holds `chunk_bytes`, the scan ends, more entries must be fetched, or a count pauses.
     fn fill_from_source(&mut self, chunk_bytes: usize) -> Result<()> {
         if let Some(permit) = &mut self.permit
             && !matches!(self.source, Source::Done)
@@ -302,7 +383,7 @@ impl<S: Sink> RangeScan<S> {
                     None if more.is_some() => return Ok(()),
                     None => None,
                 },
-                Source::Done => None,
+                Source::Done => return Ok(()),
             };
             // The rest of a collection is missing if its key has expired since the last part.
             if let Some(open) = &self.unfinished
@@ -316,14 +397,12 @@ impl<S: Sink> RangeScan<S> {
                 }
             }
             let Some(entry) = entry else {
-                self.source = Source::Done;
-                return Ok(());
+                return self.end();
             };
             let bytes = entry.bytes();
             if self.entries_left == 0 || bytes > self.bytes_left && self.count > 0 {
-                self.next_cursor = self.cursor();
-                self.source = Source::Done;
-                return Ok(());
+                self.has_more = true;
+                return self.end();
             }
             if bytes > chunk_bytes as u64 {
                 // This entry ends the chunk. Free an earlier reservation that the caller has not taken.
@@ -336,20 +415,28 @@ impl<S: Sink> RangeScan<S> {
                     }
                 }
             }
-            self.sink.entry(entry)?;
+            if !self.query.count_only {
+                self.sink.entry(entry)?;
+            }
             self.bytes_left = self.bytes_left.saturating_sub(bytes);
             self.count += 1;
             let unfinished = Unfinished::after(&entry);
             if unfinished.is_none() {
                 self.entries_left -= 1;
+                if let Some(hash) = &mut self.hash {
+                    hash.add(entry.key, entry.version);
+                }
                 entry.key.clone_into(self.last_key.get_or_insert_default());
             }
             self.unfinished = unfinished;
+            if self.query.count_only && self.count.is_multiple_of(COUNT_STEP) {
+                break;
+            }
         }
         Ok(())
     }
 
-    fn detail(&self) -> Detail {
+    pub(super) fn detail(&self) -> Detail {
         match (self.query.keys_only, self.sink.needs_types()) {
             (false, _) if self.sink.takes_parts() => Detail::Parts,
             (false, _) => Detail::Values,
@@ -359,256 +446,10 @@ impl<S: Sink> RangeScan<S> {
     }
 
     /// Sends the entries of a page to the sink, until it ends or must wait. Blocks.
-    fn finish_page(mut self, is_page: bool) -> Result<Self> {
+    pub(super) fn finish_page(mut self, is_page: bool) -> Result<Self> {
         while is_page && !self.is_done() && !self.must_wait() {
             self.fill(usize::MAX)?;
         }
         Ok(self)
-    }
-}
-
-impl RangeQuery {
-    fn fingerprint(&self) -> cursor::Query<'_> {
-        cursor::Query {
-            namespace: &self.namespace,
-            start: self.range.start.as_deref(),
-            end: self.range.end.as_deref(),
-            reverse: self.reverse,
-        }
-    }
-}
-
-/// Opens scans, of this server's data or over shards.
-#[derive(Debug)]
-pub(crate) struct RangeReader {
-    store: Arc<Store>,
-    redis: Arc<Redis>,
-    scanner: Arc<Scanner>,
-}
-
-impl RangeReader {
-    pub(crate) fn new(shards: &Shards) -> Arc<Self> {
-        Arc::new(Self {
-            store: Arc::clone(&shards.store),
-            redis: Arc::clone(&shards.redis),
-            scanner: Arc::clone(&shards.scanner),
-        })
-    }
-
-    /// Reads one page into `sink`. The returned scan is finished and holds the next cursor.
-    ///
-    /// # Errors
-    /// Limits, a bad cursor, namespace not found, corruption, I/O.
-    pub(crate) async fn page<S: Sink>(
-        self: &Arc<Self>,
-        caller: &Caller,
-        mut query: RangeQuery,
-        sink: S,
-    ) -> Result<RangeScan<S>> {
-        let limit = query
-            .limit
-            .unwrap_or(DEFAULT_PAGE_ENTRIES.min(self.store.limits().page_entries));
-        let bytes = query
-            .max_bytes
-            .unwrap_or(DEFAULT_PAGE_BYTES.min(self.store.limits().page_bytes));
-        let code = Code::InvalidArgument;
-        limits::within(
-            code,
-            "limits.page_entries",
-            self.store.limits().page_entries,
-            limit,
-        )?;
-        limits::within(
-            code,
-            "limits.page_bytes",
-            self.store.limits().page_bytes,
-            bytes,
-        )?;
-        query.limit = Some(limit);
-        query.max_bytes = Some(bytes);
-        let scan = self.start_scan(caller, query, sink, true).await?;
-        if scan.is_done() {
-            return Ok(scan);
-        }
-        let (scan, filled) = Box::pin(Box::new(scan).fill_async(usize::MAX)).await?;
-        filled.map(|()| *scan)
-    }
-
-    /// Starts a streaming scan. Only the query's own limits apply.
-    ///
-    /// # Errors
-    /// As [`RangeReader::page`].
-    pub(crate) async fn stream<S: Sink>(
-        self: &Arc<Self>,
-        caller: &Caller,
-        query: RangeQuery,
-        sink: S,
-    ) -> Result<RangeScan<S>> {
-        let permit = caller.login().map(|_| Permit {
-            caller: caller.clone(),
-            namespace: Some(query.namespace.clone()),
-            range: query.range.clone(),
-        });
-        let scan = self.start_scan(caller, query, sink, false).await?;
-        Ok(RangeScan { permit, ..scan })
-    }
-
-    /// Opens a scan. A page is also read.
-    async fn start_scan<S: Sink>(
-        self: &Arc<Self>,
-        caller: &Caller,
-        query: RangeQuery,
-        sink: S,
-        is_page: bool,
-    ) -> Result<RangeScan<S>> {
-        let mut scan = RangeScan {
-            sink,
-            store: Arc::clone(&self.store),
-            source: Source::Done,
-            time: self.store.read_time(query.consistency),
-            expiry_wait: ExpiryWait::NotNeeded,
-            entries_left: query.limit.unwrap_or(u64::MAX),
-            bytes_left: query.max_bytes.unwrap_or(u64::MAX),
-            count: 0,
-            last_key: None,
-            unfinished: None,
-            next_cursor: None,
-            permit: None,
-            reservation: None,
-            query,
-        };
-        if !self.store.is_sharded() {
-            self.store
-                .backend
-                .scan_barrier(scan.query.consistency)
-                .await?;
-            let range_reader = Arc::clone(self);
-            let caller = caller.clone();
-            let read = self.store.blocking(move || {
-                let (scoped, options) = range_reader.scan_options(&caller, &scan.query)?;
-                let snapshot = range_reader.store.snapshot_of(&scoped)?;
-                if range_reader.store.is_sharded() {
-                    return Ok(ControlFlow::Continue(scan));
-                }
-                scan.source = range_reader.local_source(
-                    &caller,
-                    &scoped,
-                    options,
-                    snapshot,
-                    scan.detail(),
-                )?;
-                scan.finish_page(is_page).map(ControlFlow::Break)
-            });
-            scan = match read.await? {
-                ControlFlow::Break(scan) => return Ok(scan),
-                ControlFlow::Continue(scan) => scan,
-            };
-        }
-        Box::pin(self.start_sharded_scan(caller, scan, is_page)).await
-    }
-
-    async fn start_sharded_scan<S: Sink>(
-        self: &Arc<Self>,
-        caller: &Caller,
-        mut scan: RangeScan<S>,
-        is_page: bool,
-    ) -> Result<RangeScan<S>> {
-        let detail = scan.detail();
-        let query = &scan.query;
-        self.store.scope_of(caller, &query.namespace)?;
-        self.store
-            .catch_up_with_namespace(&query.namespace, query.consistency)
-            .await?;
-        let (scoped, options) = self.scan_options(caller, query)?;
-        let span = span_of(&(options.start.clone(), options.end.clone()));
-        if span.is_empty() {
-            return Ok(scan);
-        }
-        scoped
-            .scope
-            .need_range(Right::Read, &span.start, span.end.as_deref())?;
-        let request = ShardedScan {
-            namespace: query.namespace.clone(),
-            span,
-            reverse: query.reverse,
-            detail,
-            limit: query.limit,
-            max_bytes: query.max_bytes,
-            consistency: query.consistency,
-            is_page,
-            reader: ScanReader::Client,
-        };
-        let range_reader = Arc::clone(self);
-        let entries = self.scanner.scan_shards(&request).await?;
-        let fetched = |chunks, more| Source::Fetched {
-            chunks,
-            offset: 0,
-            more,
-        };
-        let caller = caller.clone();
-        self.store
-            .blocking(move || {
-                scan.source = match entries {
-                    ShardedEntries::Local(snapshot) => {
-                        range_reader.local_source(&caller, &scoped, options, snapshot, detail)?
-                    }
-                    ShardedEntries::Complete(chunks) => fetched(chunks, None),
-                    ShardedEntries::Streamed(more) => fetched(VecDeque::new(), Some(more)),
-                };
-                scan.finish_page(is_page)
-            })
-            .await
-    }
-
-    fn local_source(
-        &self,
-        caller: &Caller,
-        scoped: &ScopedNamespace,
-        options: ScanOptions,
-        snapshot: CollectionSnapshot,
-        detail: Detail,
-    ) -> Result<Source> {
-        let iter = self.store.iter_snapshot(scoped, options, &snapshot)?;
-        let typed = TypedValues::new(&self.redis, caller, scoped, snapshot.clone(), detail);
-        Ok(Source::Local(iter, typed, snapshot))
-    }
-
-    /// Checks a query, and applies its cursor.
-    fn scan_options(
-        &self,
-        caller: &Caller,
-        query: &RangeQuery,
-    ) -> Result<(ScopedNamespace, ScanOptions)> {
-        let scope = self.store.scope_of(caller, &query.namespace)?;
-        let namespace = self.store.backend.namespace(&query.namespace)?;
-        let scoped = ScopedNamespace { namespace, scope };
-        for bound in [&query.range.start, &query.range.end].into_iter().flatten() {
-            // Over shards, Redis commands exclude a start key or include an end key by naming its successor.
-            let key = match bound.split_last() {
-                Some((&0, key)) if self.store.is_sharded() => key,
-                _ => bound.as_slice(),
-            };
-            limits::key(self.store.limits(), key)?;
-        }
-        if query.limit == Some(0) {
-            return Err(Error::invalid("limit must be at least 1"));
-        }
-        let (mut start, mut end) = query.range.bounds();
-        if let Some(token) = &query.cursor {
-            let last = cursor::decode(&query.fingerprint(), token)
-                .map_err(|e| Error::new(Code::InvalidCursor, e))?;
-            if query.reverse {
-                end = Bound::Excluded(last);
-            } else {
-                start = Bound::Excluded(last);
-            }
-        }
-        let options = ScanOptions {
-            start,
-            end,
-            reverse: query.reverse,
-            keys_only: query.keys_only,
-        };
-        Ok((scoped, options))
     }
 }

@@ -1,0 +1,264 @@
+//! Opens scans: of this server's data, over shards, or in a kept snapshot.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use firn_api::code::Code;
+use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
+use firn_engine::ScanOptions;
+use firn_redis::Redis;
+use firn_redis::kv_view::collections::{Detail, TypedValues};
+use firn_shard::Shards;
+use firn_shard::scan::Scanner;
+use firn_shard::scan::range::{ScanReader, ShardedEntries, ShardedScan};
+use firn_store::access::{Caller, Right};
+use firn_store::backend::ScopedNamespace;
+use firn_store::error::Result;
+use firn_store::permit::Permit;
+use firn_store::range::{Bounds, span_of};
+use firn_store::store::read::CollectionSnapshot;
+use firn_store::{Store, limits, waiting};
+
+use crate::range_scan::query::RangeQuery;
+use crate::range_scan::scan::{RangeScan, Sink, Source};
+use crate::range_scan::snapshots::Snapshots;
+
+/// Opens scans, of this server's data or over shards.
+#[derive(Debug)]
+pub(crate) struct RangeReader {
+    store: Arc<Store>,
+    redis: Arc<Redis>,
+    scanner: Arc<Scanner>,
+    pub(crate) snapshots: Arc<Snapshots>,
+}
+
+impl RangeReader {
+    pub(crate) fn new(shards: &Shards) -> Arc<Self> {
+        Arc::new(Self {
+            store: Arc::clone(&shards.store),
+            redis: Arc::clone(&shards.redis),
+            scanner: Arc::clone(&shards.scanner),
+            snapshots: Snapshots::new(shards),
+        })
+    }
+
+    /// Reads one page into `sink`. The returned scan is finished and holds the next cursor.
+    ///
+    /// # Errors
+    /// Limits, a bad cursor, namespace not found, corruption, I/O.
+    pub(crate) async fn page<S: Sink>(
+        self: &Arc<Self>,
+        caller: &Caller,
+        mut query: RangeQuery,
+        sink: S,
+    ) -> Result<RangeScan<S>> {
+        if query.count_only {
+            return Box::pin(self.stream(caller, query, sink)).await;
+        }
+        self.limit_page(&mut query)?;
+        let scan = self.start_scan(caller, query, sink, true).await?;
+        if scan.is_done() {
+            return Ok(scan);
+        }
+        let (scan, filled) = Box::pin(Box::new(scan).fill_async(usize::MAX)).await?;
+        filled.map(|()| *scan)
+    }
+
+    /// Checks the limits of a page, and fills in their defaults.
+    fn limit_page(&self, query: &mut RangeQuery) -> Result<()> {
+        let limit = query
+            .limit
+            .unwrap_or(DEFAULT_PAGE_ENTRIES.min(self.store.limits().page_entries));
+        let bytes = query
+            .max_bytes
+            .unwrap_or(DEFAULT_PAGE_BYTES.min(self.store.limits().page_bytes));
+        let code = Code::InvalidArgument;
+        limits::within(
+            code,
+            "limits.page_entries",
+            self.store.limits().page_entries,
+            limit,
+        )?;
+        limits::within(
+            code,
+            "limits.page_bytes",
+            self.store.limits().page_bytes,
+            bytes,
+        )?;
+        query.limit = Some(limit);
+        query.max_bytes = Some(bytes);
+        Ok(())
+    }
+
+    /// Starts a streaming scan. Only the query's own limits apply. A count is also run to its end.
+    ///
+    /// # Errors
+    /// As [`RangeReader::page`].
+    pub(crate) async fn stream<S: Sink>(
+        self: &Arc<Self>,
+        caller: &Caller,
+        mut query: RangeQuery,
+        sink: S,
+    ) -> Result<RangeScan<S>> {
+        query.keys_only |= query.count_only;
+        let permit = caller.login().map(|_| Permit {
+            caller: caller.clone(),
+            namespace: Some(query.namespace.clone()),
+            range: query.range.clone(),
+        });
+        let mut scan = self.start_scan(caller, query, sink, false).await?;
+        scan.permit = permit;
+        if !scan.query.count_only {
+            return Ok(scan);
+        }
+        // A count sends nothing for a long time. As for a waiting write, the connection must check for its client.
+        let mut count = Box::pin(Box::new(scan).fill_async(usize::MAX));
+        let (scan, counted) = waiting::as_write(count.as_mut()).await?;
+        counted.map(|()| *scan)
+    }
+
+    /// Opens a scan. A page is also read.
+    async fn start_scan<S: Sink>(
+        self: &Arc<Self>,
+        caller: &Caller,
+        query: RangeQuery,
+        sink: S,
+        is_page: bool,
+    ) -> Result<RangeScan<S>> {
+        self.store.scope_of(caller, &query.namespace)?;
+        let (bounds, snapshot_id) = query.resolve(self.store.limits())?;
+        let mut scan = RangeScan::new(&self.store, query, bounds, sink);
+        if scan.query.snapshot {
+            let request = self.permitted_request(caller, &scan, is_page)?;
+            let snapshot = self
+                .snapshots
+                .open(caller.name(), snapshot_id, &request)
+                .await?;
+            scan.source = Source::fetched(VecDeque::new(), Some(snapshot.source(&request)));
+            scan.snapshot = Some(snapshot);
+            return Ok(scan);
+        }
+        if !self.store.is_sharded() {
+            self.store
+                .backend
+                .scan_barrier(scan.query.consistency)
+                .await?;
+            let range_reader = Arc::clone(self);
+            let caller = caller.clone();
+            let read = self.store.blocking(move || {
+                let (scoped, options) =
+                    range_reader.scan_options(&caller, &scan.query, &scan.bounds)?;
+                let snapshot = range_reader.store.snapshot_of(&scoped)?;
+                if range_reader.store.is_sharded() {
+                    return Ok(ControlFlow::Continue(scan));
+                }
+                scan.source = range_reader.local_source(
+                    &caller,
+                    &scoped,
+                    options,
+                    snapshot,
+                    scan.detail(),
+                )?;
+                scan.finish_page(is_page).map(ControlFlow::Break)
+            });
+            scan = match read.await? {
+                ControlFlow::Break(scan) => return Ok(scan),
+                ControlFlow::Continue(scan) => scan,
+            };
+        }
+        Box::pin(self.start_sharded_scan(caller, scan, is_page)).await
+    }
+
+    async fn start_sharded_scan<S: Sink>(
+        self: &Arc<Self>,
+        caller: &Caller,
+        mut scan: RangeScan<S>,
+        is_page: bool,
+    ) -> Result<RangeScan<S>> {
+        let detail = scan.detail();
+        let query = &scan.query;
+        self.store
+            .catch_up_with_namespace(&query.namespace, query.consistency)
+            .await?;
+        let (scoped, options) = self.scan_options(caller, query, &scan.bounds)?;
+        let request = self.permitted_request(caller, &scan, is_page)?;
+        if request.span.is_empty() {
+            return Ok(scan);
+        }
+        let range_reader = Arc::clone(self);
+        let entries = self.scanner.scan_shards(&request).await?;
+        let caller = caller.clone();
+        self.store
+            .blocking(move || {
+                scan.source = match entries {
+                    ShardedEntries::Local(snapshot) => {
+                        range_reader.local_source(&caller, &scoped, options, snapshot, detail)?
+                    }
+                    ShardedEntries::Complete(chunks) => Source::fetched(chunks, None),
+                    ShardedEntries::Streamed(more) => Source::fetched(VecDeque::new(), Some(more)),
+                };
+                scan.finish_page(is_page)
+            })
+            .await
+    }
+
+    /// Checks the permission for a scan whose entries may come from other nodes, and describes it for them.
+    fn permitted_request<S: Sink>(
+        &self,
+        caller: &Caller,
+        scan: &RangeScan<S>,
+        is_page: bool,
+    ) -> Result<ShardedScan> {
+        let query = &scan.query;
+        let span = span_of(&scan.bounds);
+        if !span.is_empty() {
+            let scope = self.store.scope_of(caller, &query.namespace)?;
+            scope.need_range(Right::Read, &span.start, span.end.as_deref())?;
+        }
+        Ok(ShardedScan {
+            namespace: query.namespace.clone(),
+            span,
+            reverse: query.reverse,
+            detail: scan.detail(),
+            limit: query.limit,
+            max_bytes: query.max_bytes,
+            consistency: query.consistency,
+            is_page,
+            reader: ScanReader::Client,
+        })
+    }
+
+    fn local_source(
+        &self,
+        caller: &Caller,
+        scoped: &ScopedNamespace,
+        options: ScanOptions,
+        snapshot: CollectionSnapshot,
+        detail: Detail,
+    ) -> Result<Source> {
+        let iter = self.store.iter_snapshot(scoped, options, &snapshot)?;
+        let typed = TypedValues::new(&self.redis, caller, scoped, snapshot.clone(), detail);
+        Ok(Source::Local(iter, typed, snapshot))
+    }
+
+    /// The namespace and the engine's options for a query.
+    fn scan_options(
+        &self,
+        caller: &Caller,
+        query: &RangeQuery,
+        bounds: &Bounds,
+    ) -> Result<(ScopedNamespace, ScanOptions)> {
+        let scope = self.store.scope_of(caller, &query.namespace)?;
+        let namespace = self.store.backend.namespace(&query.namespace)?;
+        let scoped = ScopedNamespace { namespace, scope };
+        let (start, end) = bounds.clone();
+        let options = ScanOptions {
+            start,
+            end,
+            reverse: query.reverse,
+            keys_only: query.keys_only,
+        };
+        Ok((scoped, options))
+    }
+}

@@ -1,0 +1,418 @@
+//! Snapshots that serve several pages.
+//!
+//! The node that serves the first page is the *holder*. It enters the snapshot in its table only when it gives out a
+//! cursor, so a range of one page keeps nothing. The cursor names the holder, and other nodes fetch entries from it.
+//!
+//! # Invariants
+//!
+//! 1. **A cursor reads its snapshot or fails.** Nothing is stored, and numbers are random, so after a crash of the
+//!    holder or of a pinned node the answer is `snapshot_expired`.
+//! 2. **A cursor grants nothing.** The client's node checks permissions for each page, and the holder checks the user.
+//!
+//! Between shards, [`SnapshotCall`] is an ordinary call. In a cluster, it and its result each follow [`SNAPSHOT_CALL`].
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_redis::wire::chunk::Chunk;
+use firn_replica::transport::BoxFuture;
+use firn_replica::wire::Wire;
+use firn_replica::{NodeId, tasks, wire_enum, wire_struct};
+use firn_shard::members::Members;
+use firn_shard::rpc::Rpc;
+use firn_shard::rpc::message::{Serve, call, kind};
+use firn_shard::scan::Scanner;
+use firn_shard::scan::range::{ChunkSource, ShardedScan};
+use firn_shard::scan::read::{Portion, Selection};
+use firn_shard::scan::snapshot::RangeSnapshot;
+use firn_shard::{ShardId, Shards};
+use firn_store::Store;
+use firn_store::error::{Error, Result};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+
+use crate::range_scan::snapshot_table::{SnapshotTable, expired};
+
+/// The first byte of a [`SnapshotCall`] within a cluster, and of its answer.
+pub(crate) const SNAPSHOT_CALL: u8 = 0xf8;
+/// How often expired snapshots are released.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+const HEXADECIMAL: u32 = 16;
+
+/// Names a snapshot and its holder. Without shards or a cluster, those fields are 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SnapshotId {
+    shard: ShardId,
+    node: NodeId,
+    number: u64,
+}
+
+impl fmt::Display for SnapshotId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{:016x}", self.shard, self.node, self.number)
+    }
+}
+
+impl SnapshotId {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (shard, rest) = text.split_once('-')?;
+        let (node, number) = rest.split_once('-')?;
+        Some(Self {
+            shard: shard.parse().ok()?,
+            node: node.parse().ok()?,
+            number: u64::from_str_radix(number, HEXADECIMAL).ok()?,
+        })
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    /// Begins a page.
+    Resume,
+    Read {
+        selection: Selection,
+    },
+    /// Reports that the last page was read.
+    Finish,
+    Release,
+}
+wire_enum!(Action { 1 => Resume {}, 2 => Read { selection }, 3 => Finish {}, 4 => Release {} });
+
+call! {
+    /// Uses a snapshot that the receiver holds.
+    pub(crate) struct SnapshotCall {
+        number: u64,
+        user: String,
+        action: Action,
+    }
+    kind: kind::SNAPSHOT,
+    reply: SnapshotReply,
+    is_repeatable: true,
+    is_served_while_stopping: true,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotReply {
+    /// The answer to [`Action::Resume`].
+    watch_token: String,
+    /// The answer to [`Action::Read`].
+    portion: Option<Portion>,
+}
+wire_struct!(SnapshotReply {
+    watch_token,
+    portion
+});
+
+impl Serve for SnapshotCall {
+    type Server = Snapshots;
+
+    async fn serve(self, snapshots: &Arc<Snapshots>) -> Result<Self::Reply> {
+        let is_finished = matches!(self.action, Action::Finish);
+        let snapshot = snapshots.renew(self.number, &self.user, is_finished)?;
+        let mut reply = SnapshotReply::default();
+        match self.action {
+            Action::Resume => reply.watch_token = snapshot.watch_token(),
+            Action::Read { selection } => {
+                let read = snapshots.scanner.read_snapshot(&snapshot, selection).await;
+                if read.as_ref().is_err_and(is_lost) {
+                    snapshots.state.lock().table.remove(self.number);
+                }
+                reply.portion = Some(read.map_err(expired_if_lost)?);
+            }
+            Action::Finish => {}
+            Action::Release => snapshots.state.lock().table.remove(self.number),
+        }
+        Ok(reply)
+    }
+}
+
+/// Whether a node that has a part of the snapshot is down, or has replaced its data.
+fn is_lost(error: &Error) -> bool {
+    matches!(
+        error.code,
+        Code::NoLeader | Code::OutcomeUnknown | Code::ShuttingDown
+    )
+}
+
+fn expired_if_lost(error: Error) -> Error {
+    if is_lost(&error) {
+        expired(&error.detail)
+    } else {
+        error
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    table: SnapshotTable<Arc<RangeSnapshot>>,
+    /// Whether a task runs [`sweep`]. One does while the table is not empty.
+    is_swept: bool,
+}
+
+/// Holds snapshots, and reaches those of other nodes.
+#[derive(Debug)]
+pub(crate) struct Snapshots {
+    store: Arc<Store>,
+    members: Arc<Members>,
+    rpc: Arc<Rpc>,
+    scanner: Arc<Scanner>,
+    state: Mutex<State>,
+}
+
+impl Snapshots {
+    pub(super) fn new(shards: &Shards) -> Arc<Self> {
+        Arc::new(Self {
+            store: Arc::clone(&shards.store),
+            members: Arc::clone(&shards.members),
+            rpc: Arc::clone(&shards.rpc),
+            scanner: Arc::clone(&shards.scanner),
+            state: Mutex::default(),
+        })
+    }
+
+    /// The number of snapshots that this node holds.
+    pub(crate) fn count(&self) -> usize {
+        self.state.lock().table.count()
+    }
+
+    /// Begins a page, in the snapshot `id` or in a new one. The caller has checked permissions.
+    pub(super) fn open<'a>(
+        self: &'a Arc<Self>,
+        user: &'a str,
+        id: Option<SnapshotId>,
+        scan: &'a ShardedScan,
+    ) -> BoxFuture<'a, Result<Arc<OpenSnapshot>>> {
+        Box::pin(async move {
+            let (id, new, watch_token) = if let Some(id) = id {
+                let reply = self.call(id, user, Action::Resume).await?;
+                (id, None, reply.watch_token)
+            } else {
+                let snapshot = self
+                    .scanner
+                    .take_snapshot(&scan.namespace, &scan.span, scan.consistency)
+                    .await?;
+                let watch_token = snapshot.watch_token();
+                let id = self.own_id(self.store.random());
+                (id, Some(Arc::new(snapshot)), watch_token)
+            };
+            Ok(Arc::new(OpenSnapshot {
+                id,
+                watch_token,
+                new,
+                user: user.to_owned(),
+                snapshots: Arc::clone(self),
+                runtime: Handle::current(),
+            }))
+        })
+    }
+
+    /// Releases a snapshot of `user`, if there is one with this ID.
+    pub(crate) async fn release(self: &Arc<Self>, user: &str, id: &str) {
+        if let Some(id) = SnapshotId::parse(id) {
+            // After a failure the snapshot is gone, or will expire.
+            let _ = self.call(id, user, Action::Release).await;
+        }
+    }
+
+    /// Serves what follows [`SNAPSHOT_CALL`] in a message from another node of the cluster.
+    pub(crate) async fn answer(self: &Arc<Self>, call: &[u8]) -> Vec<u8> {
+        let result = match SnapshotCall::from_bytes(call) {
+            Some(call) => {
+                self.call(self.own_id(call.number), &call.user, call.action)
+                    .await
+            }
+            None => Err(expired("its node runs another release")),
+        };
+        let mut answer = vec![SNAPSHOT_CALL];
+        result.put(&mut answer);
+        answer
+    }
+
+    fn own_id(&self, number: u64) -> SnapshotId {
+        SnapshotId {
+            shard: self.members.shard_identity().map_or(0, |own| own.shard),
+            node: self.store.backend.node().map_or(0, |node| node.id()),
+            number,
+        }
+    }
+
+    fn renew(&self, number: u64, user: &str, is_finished: bool) -> Result<Arc<RangeSnapshot>> {
+        let now = self.store.clock().monotonic();
+        let mut state = self.state.lock();
+        let slot = state.table.renew(number, user, now)?;
+        slot.is_finished = is_finished;
+        Ok(Arc::clone(&slot.snapshot))
+    }
+
+    /// Has the holder of a snapshot, which may be this node, perform an action.
+    fn call<'a>(
+        self: &'a Arc<Self>,
+        id: SnapshotId,
+        user: &str,
+        action: Action,
+    ) -> BoxFuture<'a, Result<SnapshotReply>> {
+        let call = SnapshotCall {
+            number: id.number,
+            user: user.to_owned(),
+            action,
+        };
+        Box::pin(async move {
+            if id == self.own_id(id.number) {
+                return call.serve(self).await;
+            }
+            match self.send(id, &call).await {
+                Some(result) => result.map_err(expired_if_lost),
+                None => Err(expired("the node that took it does not answer")),
+            }
+        })
+    }
+
+    async fn send(&self, id: SnapshotId, call: &SnapshotCall) -> Option<Result<SnapshotReply>> {
+        if id.shard != self.own_id(id.number).shard {
+            let peers = self.rpc.members_of(id.shard).ok()?;
+            let holder = peers.iter().find(|peer| peer.node == id.node)?;
+            return Some(self.rpc.call_node(holder, call).await);
+        }
+        let mut message = vec![SNAPSHOT_CALL];
+        call.put(&mut message);
+        let node = self.store.backend.node()?;
+        let answer = node.call_member(id.node, message.into()).await?;
+        Wire::from_bytes(answer.strip_prefix(&[SNAPSHOT_CALL])?)
+    }
+}
+
+/// Releases expired snapshots until none is left, and all of them once the server stops.
+async fn sweep(snapshots: Weak<Snapshots>) {
+    loop {
+        sleep(SWEEP_INTERVAL).await;
+        let Some(snapshots) = snapshots.upgrade() else {
+            return;
+        };
+        let mut state = snapshots.state.lock();
+        state.table.expire(snapshots.store.clock().monotonic());
+        if state.table.count() == 0 || snapshots.store.is_draining() {
+            *state = State::default();
+            return;
+        }
+    }
+}
+
+/// One page's use of a snapshot.
+#[derive(Debug)]
+pub(super) struct OpenSnapshot {
+    pub(super) id: SnapshotId,
+    pub(super) watch_token: String,
+    /// Set for the first page.
+    new: Option<Arc<RangeSnapshot>>,
+    user: String,
+    snapshots: Arc<Snapshots>,
+    /// A page ends on the blocking pool, which has no runtime.
+    runtime: Handle,
+}
+
+impl OpenSnapshot {
+    /// The entries of the page.
+    pub(super) fn source(self: &Arc<Self>, scan: &ShardedScan) -> Box<dyn ChunkSource> {
+        Box::new(SnapshotSource {
+            open: Arc::clone(self),
+            selection: scan.first_selection(),
+        })
+    }
+
+    pub(super) fn is_first_page(&self) -> bool {
+        self.new.is_some()
+    }
+
+    /// Ends a page that has a next one.
+    ///
+    /// # Errors
+    /// There are too many snapshots.
+    pub(super) fn keep(&self) -> Result<()> {
+        let Some(snapshot) = self.new.clone() else {
+            return Ok(());
+        };
+        let now = self.snapshots.store.clock().monotonic();
+        let mut state = self.snapshots.state.lock();
+        state
+            .table
+            .insert(self.id.number, &self.user, snapshot, now)?;
+        if !state.is_swept {
+            state.is_swept = true;
+            tasks::spawn_on(&self.runtime, sweep(Arc::downgrade(&self.snapshots)));
+        }
+        Ok(())
+    }
+
+    /// Ends the last page.
+    pub(super) fn finish(self: &Arc<Self>) {
+        if self.is_first_page() {
+            return;
+        }
+        let open = Arc::clone(self);
+        tasks::spawn_on(&self.runtime, async move {
+            // After a failure the snapshot is gone, or will expire.
+            let _ = open.call(Action::Finish).await;
+        });
+    }
+
+    fn call(&self, action: Action) -> BoxFuture<'_, Result<SnapshotReply>> {
+        self.snapshots.call(self.id, &self.user, action)
+    }
+
+    async fn read(&self, selection: Selection) -> Result<Portion> {
+        if let Some(snapshot) = &self.new {
+            return self
+                .snapshots
+                .scanner
+                .read_snapshot(snapshot, selection)
+                .await;
+        }
+        let reply = self.call(Action::Read { selection }).await?;
+        reply
+            .portion
+            .ok_or_else(|| Error::new(Code::Internal, "the holder of a snapshot sent no entries"))
+    }
+}
+
+struct SnapshotSource {
+    open: Arc<OpenSnapshot>,
+    /// What is left of the page.
+    selection: Selection,
+}
+
+impl ChunkSource for SnapshotSource {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<Chunk>>> {
+        Box::pin(async move {
+            if self.selection.is_done() {
+                return Ok(None);
+            }
+            let portion = self.open.read(self.selection.clone()).await?;
+            self.selection.advance(portion).map(Some)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_id_and_call() {
+        let id = SnapshotId {
+            shard: 2,
+            node: 13,
+            number: 0x7f,
+        };
+        assert_eq!(id.to_string(), "2-13-000000000000007f");
+        assert_eq!(SnapshotId::parse("2-13-000000000000007f"), Some(id));
+        let call = SnapshotCall {
+            number: id.number,
+            user: "a".into(),
+            action: Action::Release,
+        };
+        assert_eq!(call.to_bytes(), [0x7f, 1, b'a', 4]);
+    }
+}

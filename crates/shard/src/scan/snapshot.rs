@@ -1,0 +1,337 @@
+//! The snapshot from which all pages of a range are read: of this store's data, or a cut of the shards.
+//!
+//! # Invariants
+//!
+//! 1. **Equal reads give equal entries.** The time is pinned with the data, and keys that move stay in the pin of their
+//!    former owner.
+//! 2. **No key is in it that was due when it was requested.** Overdue keys expire before it is taken.
+//! 3. **Its position separates the changes that it has from all others.** Keys may move to any shard, so
+//!    the cut includes all of them. A shard that stays down and owns no key of the range costs only that position.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_engine::{ScanOptions, SeqNo};
+use firn_redis::kv_view::collections::{Detail, TypedValues};
+use firn_redis::object::part::NextPart;
+use firn_redis::wire::chunk::Chunk;
+use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::shard::{ShardId, Span, SpanMap, StoreId};
+use firn_replica::tasks::try_join_all;
+use firn_replica::transport::BoxFuture;
+use firn_store::access::Caller;
+use firn_store::backend::{Consistency, ScopedNamespace};
+use firn_store::error::{Error, Result};
+use firn_store::store::overdue::MAX_EXPIRY_WAIT;
+use firn_store::store::read::{CollectionSnapshot, SnapshotTime};
+
+use crate::members::list::serving;
+use crate::routing::owners::Retry;
+use crate::scan::Scanner;
+use crate::scan::cut::PinnedState;
+use crate::scan::kept::{ExpireCall, KeepCall, PinPosition, ReadKeptCall};
+use crate::scan::read::{Portion, REPLY_BYTES, ReadCall, Selection, rest_after};
+
+/// A range at one instant. Dropping it releases what it has pinned, on any node.
+#[derive(Debug)]
+pub struct RangeSnapshot {
+    namespace: String,
+    span: Span,
+    data: Data,
+    pub(crate) position: SnapshotPosition,
+}
+
+#[derive(Debug)]
+enum Data {
+    Local(Arc<LocalData>),
+    Sharded {
+        pinned: PinnedState,
+        owners: SpanMap<ShardId>,
+    },
+}
+
+#[derive(Debug)]
+struct LocalData {
+    scoped: ScopedNamespace,
+    snapshot: CollectionSnapshot,
+    time: SnapshotTime,
+}
+
+/// Where a snapshot is in the changefeeds.
+#[derive(Debug)]
+pub(crate) enum SnapshotPosition {
+    /// The last version in a snapshot without shards.
+    Version(SeqNo),
+    Shards(StoreId, BTreeMap<ShardId, PinPosition>),
+    /// A shard was down.
+    Unknown,
+}
+
+impl Selection {
+    /// Whether the scan needs no further read.
+    pub fn is_done(&self) -> bool {
+        self.demand.is_met() || self.spans.iter().all(Span::is_empty)
+    }
+
+    /// Moves past what [`Scanner::read_snapshot`] has returned, and yields its entries.
+    ///
+    /// # Errors
+    /// An entry is malformed.
+    pub fn advance(&mut self, portion: Portion) -> Result<Chunk> {
+        self.spans = Vec::from_iter(portion.rest);
+        self.demand = self.demand.after(&portion.chunk);
+        if self.detail == Detail::Parts {
+            self.next_part = portion.chunk.next_part()?;
+        }
+        Ok(portion.chunk)
+    }
+}
+
+impl Scanner {
+    /// Takes a snapshot of a span. Over shards, it is linearizable at any `level`. The caller has checked permissions.
+    pub fn take_snapshot<'a>(
+        self: &'a Arc<Self>,
+        name: &'a str,
+        span: &'a Span,
+        level: Consistency,
+    ) -> BoxFuture<'a, Result<RangeSnapshot>> {
+        Box::pin(async move {
+            if !self.store.is_sharded() {
+                self.expire_span(name, span, level, MAX_EXPIRY_WAIT).await?;
+                let snapshot = self.local_snapshot(name, span)?;
+                if !self.store.is_sharded() {
+                    return Ok(snapshot);
+                }
+            }
+            self.store
+                .catch_up_with_namespace(name, Consistency::Linearizable)
+                .await?;
+            let mut retry = Retry::new(&self.router);
+            loop {
+                match self.try_sharded_snapshot(name, span, retry.deadline).await {
+                    Ok(snapshot) => return Ok(snapshot),
+                    Err(error) => retry.restart(self, error).await?,
+                }
+            }
+        })
+    }
+
+    fn local_snapshot(&self, name: &str, span: &Span) -> Result<RangeSnapshot> {
+        let namespace = self.store.backend.namespace(name)?;
+        let scoped = self.store.scope_namespace(&Caller::UNRESTRICTED, namespace);
+        let (snapshot, time) = self.store.snapshot_with_time(&scoped)?;
+        Ok(RangeSnapshot {
+            namespace: name.to_owned(),
+            span: span.clone(),
+            position: SnapshotPosition::Version(snapshot.version()),
+            data: Data::Local(Arc::new(LocalData {
+                scoped,
+                snapshot,
+                time,
+            })),
+        })
+    }
+
+    async fn try_sharded_snapshot(
+        self: &Arc<Self>,
+        name: &str,
+        span: &Span,
+        deadline: Duration,
+    ) -> Result<RangeSnapshot> {
+        let namespace = self.store.backend.namespace(name)?;
+        let state = self.members.shard_state()?;
+        let presumed = self.router.owners_of(&state, &namespace, span)?;
+        let (mut shards, down): (BTreeSet<_>, BTreeSet<_>) = serving(&self.members.shard_list()?)
+            .partition(|shard| self.rpc.outage_of(*shard).is_none());
+        shards.extend(presumed.spans().iter().map(|(_, shard)| *shard));
+
+        let expire = ExpireCall {
+            namespace: name.to_owned(),
+            span: span.clone(),
+        };
+        let mut calls = Vec::new();
+        for &shard in &shards {
+            calls.push(self.rpc.call_shard(shard, &expire));
+        }
+        try_join_all(calls).await?;
+
+        let reads_any = |other: &Span| other.overlaps(span);
+        let mut pinned = self
+            .pin_shards(name, Consistency::Linearizable, shards, reads_any, deadline)
+            .await?;
+        pinned.committed.sort_unstable();
+        pinned.committed.dedup();
+        let owners = sole_owners(&pinned, span).ok_or_else(Error::wrong_shard)?;
+        let positions = self.keep_pins(&pinned, name, span).await?;
+        let has_all_shards = positions.get(&CATALOG_SHARD).is_some_and(|first| {
+            serving(&first.shards).all(|shard| positions.contains_key(&shard))
+        });
+        let position = if has_all_shards {
+            SnapshotPosition::Shards(state.identity.store, positions)
+        } else if down.is_empty() {
+            // This node's catalog lacks a new shard.
+            return Err(Error::wrong_shard());
+        } else {
+            SnapshotPosition::Unknown
+        };
+        pinned
+            .pins
+            .retain(|shard, _| owners.spans().iter().any(|(_, owner)| owner == shard));
+        Ok(RangeSnapshot {
+            namespace: name.to_owned(),
+            span: span.clone(),
+            data: Data::Sharded { pinned, owners },
+            position,
+        })
+    }
+
+    async fn keep_pins(
+        &self,
+        pinned: &PinnedState,
+        name: &str,
+        span: &Span,
+    ) -> Result<BTreeMap<ShardId, PinPosition>> {
+        let mut calls = Vec::new();
+        for pin in pinned.pins.values() {
+            let call = KeepCall {
+                pin: pin.id,
+                namespace: name.to_owned(),
+                span: span.clone(),
+                committed: pinned.committed.clone(),
+            };
+            calls.push(async move { self.call_pin(pin, &call).await });
+        }
+        let positions = try_join_all(calls).await?;
+        Ok(pinned.pins.keys().copied().zip(positions).collect())
+    }
+
+    /// Reads the next entries of a snapshot. The caller has checked permissions.
+    ///
+    /// # Errors
+    /// `invalid_cursor` if the snapshot does not cover the selection; `no_leader` if a pin is lost.
+    pub fn read_snapshot<'a>(
+        self: &'a Arc<Self>,
+        snapshot: &'a RangeSnapshot,
+        mut selection: Selection,
+    ) -> BoxFuture<'a, Result<Portion>> {
+        Box::pin(async move {
+            let span = selection.spans.pop().ok_or_else(other_range)?;
+            let is_within = snapshot.span.intersect(&span).as_ref() == Some(&span);
+            if !is_within || selection.namespace != snapshot.namespace {
+                return Err(other_range());
+            }
+            match &snapshot.data {
+                Data::Local(data) => {
+                    let data = Arc::clone(data);
+                    let scanner = Arc::clone(self);
+                    let read = self
+                        .store
+                        .blocking(move || scanner.read_local(&data, &span, &selection));
+                    read.await.map_err(|error| self.store.explain_closed(error))
+                }
+                Data::Sharded { pinned, owners } => {
+                    self.read_first_owner(pinned, owners, &span, selection)
+                        .await
+                }
+            }
+        })
+    }
+
+    fn read_local(&self, data: &LocalData, span: &Span, selection: &Selection) -> Result<Portion> {
+        let _frozen = data.time.freeze();
+        let options = ScanOptions {
+            reverse: selection.reverse,
+            keys_only: matches!(selection.detail, Detail::Keys | Detail::Types),
+            ..span.scan_options()
+        };
+        let mut iter = self
+            .store
+            .iter_snapshot(&data.scoped, options, &data.snapshot)?;
+        let caller = &Caller::UNRESTRICTED;
+        let snapshot = data.snapshot.clone();
+        let mut typed = TypedValues::new(
+            &self.redis,
+            caller,
+            &data.scoped,
+            snapshot,
+            selection.detail,
+        );
+        let mut chunk = Chunk::default();
+        while let Some(entry) = iter.next()? {
+            let mut dumped = Vec::new();
+            let from = selection
+                .next_part
+                .as_ref()
+                .filter(|next| next.key == entry.key);
+            let Some(entry) = typed.resolve(entry, from, &mut dumped)? else {
+                continue;
+            };
+            chunk.push(entry);
+            let is_full =
+                selection.demand.after(&chunk).is_met() || chunk.encoded_bytes() >= REPLY_BYTES;
+            if is_full || NextPart::after(&entry).is_some() {
+                let rest = rest_after(&entry, span, selection.reverse);
+                return Ok(Portion { chunk, rest });
+            }
+        }
+        Ok(Portion { chunk, rest: None })
+    }
+
+    /// Reads from the shard with which the scan of `span` begins.
+    async fn read_first_owner(
+        &self,
+        pinned: &PinnedState,
+        owners: &SpanMap<ShardId>,
+        span: &Span,
+        mut selection: Selection,
+    ) -> Result<Portion> {
+        let reverse = selection.reverse;
+        let first = if reverse {
+            owners.within(span).last()
+        } else {
+            owners.within(span).next()
+        };
+        let (part, shard) = first.ok_or_else(other_range)?;
+        selection.spans = vec![part.clone()];
+        let pin = pinned.pin(shard)?;
+        let read = ReadCall {
+            pin: pin.id,
+            committed: pinned.committed.clone(),
+            selection,
+        };
+        let mut portions = self.call_pin(pin, &ReadKeptCall { read }).await?;
+        let Portion { chunk, rest } = portions.pop().ok_or_else(other_range)?;
+        let rest = if reverse {
+            let end = rest.map_or(Some(part.start), |rest| rest.end);
+            Some(Span::new(&span.start, end.as_deref()))
+        } else {
+            let start = rest.map(|rest| rest.start).or(part.end);
+            start.map(|start| Span::new(&start, span.end.as_deref()))
+        };
+        Ok(Portion { chunk, rest })
+    }
+}
+
+/// The owners of a span in a cut. `None` if a key has none, as during a move, or two, as while its namespace is
+/// dropped and created again.
+fn sole_owners(pinned: &PinnedState, span: &Span) -> Option<SpanMap<ShardId>> {
+    let mut owners = SpanMap::default();
+    for (owned, shard) in &pinned.owned {
+        let Some(part) = owned.intersect(span) else {
+            continue;
+        };
+        if owners.within(&part).next().is_some() {
+            return None;
+        }
+        owners.insert(part, *shard);
+    }
+    owners.join_adjacent(|a, b| (a == b).then_some(a));
+    owners.covers(span).then_some(owners)
+}
+
+fn other_range() -> Error {
+    let detail = "the snapshot of the cursor belongs to a different range or namespace";
+    Error::new(Code::InvalidCursor, detail)
+}
