@@ -73,6 +73,8 @@ pub struct Config {
     pub http: String,
     /// `http_dialect`
     pub http_dialect: ListenerApi,
+    /// `legacy_apis`
+    pub legacy_apis: bool,
     /// `dialect`: additional HTTP listeners.
     pub dialect: Vec<Listener>,
     /// `dialects.*`
@@ -233,6 +235,7 @@ impl Default for Config {
             checkpoint_dir: None,
             http: "127.0.0.1:8080".into(),
             http_dialect: ListenerApi::default(),
+            legacy_apis: false,
             dialect: Vec::new(),
             dialects: DialectLimits::default(),
             resp: Some("127.0.0.1:6379".into()),

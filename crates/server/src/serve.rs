@@ -26,6 +26,7 @@ use crate::cluster::notes::Notes;
 use crate::cluster::rejoin::{self, Membership};
 use crate::cluster::{Cluster, belonging};
 use crate::config::Config;
+use crate::dialect::DialectHandler;
 use crate::drain::Phase;
 use crate::grpc::GrpcFrontend;
 use crate::http::HttpFrontend;
@@ -162,7 +163,9 @@ impl Server {
             .header_read_timeout(None)
             .max_header_size(usize::try_from(self.config.header_bytes).unwrap_or(usize::MAX))
             .max_buf_size(usize::try_from(self.config.header_bytes).unwrap_or(usize::MAX));
+        let legacy = || Arc::new(DialectHandler::beside_native(self.config.dialects.clone()));
         let builders = Builders {
+            legacy: self.config.legacy_apis.then(legacy),
             http1: builder,
             config: Arc::new(self.config.clone()),
             grpc: Arc::new(GrpcFrontend::new()),

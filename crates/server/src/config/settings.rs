@@ -61,6 +61,9 @@ settings! {
         "API served at the http address: native, kv-json, put-read, v1-raw, query, kv-verbs or auto. Append \
          /NAMESPACE to select a dialect's namespace."
         http_dialect listener_api;
+    "legacy_apis" "FIRN_LEGACY_APIS" "--legacy-apis" "BOOL" "false"
+        "Serves the five legacy HTTP APIs beside the native one, on the paths that it does not use."
+        legacy_apis boolean;
     "dialect" "FIRN_DIALECT" "--dialect" "NAME=ADDR" ""
         "Additional HTTP listener and its dialect, such as kv-json=127.0.0.1:8081 or \
          kv-json/shop=127.0.0.1:8081. Separate several with commas, or repeat the flag."

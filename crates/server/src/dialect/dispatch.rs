@@ -122,7 +122,8 @@ impl Call<'_> {
     /// Returns whether cross-origin requests are allowed, which only `v1-raw` supports.
     fn allows_cross_origin(&self) -> bool {
         let dialect = self.dialect_handler.dialect;
-        dialect == Dialect::V1Raw || dialect == Dialect::Auto && self.is_v1()
+        let is_v1_raw = dialect == Dialect::V1Raw || dialect == Dialect::Auto && self.is_v1();
+        is_v1_raw && self.dialect_handler.allows_any_origin
     }
 
     async fn answer(&mut self, session: &Session) -> DialectReply {

@@ -1,8 +1,8 @@
 //! Dialects: the HTTP APIs of five stores that preceded FirnDB, so that their clients work unchanged.
 //!
-//! A listener serves the native API or one dialect. A dialect defines only routes, bodies, statuses and messages. The
-//! operations are in [`firn_service`], and body limits, memory budgets, timeouts and metrics are shared with
-//! [`crate::http`].
+//! A listener serves one dialect or the native API. With `legacy_apis`, `auto` gets the paths that the native API
+//! leaves. A dialect defines only routes, bodies, statuses and messages. The operations are in [`firn_service`], and
+//! body limits, memory budgets, timeouts and metrics are shared with [`crate::http`].
 //!
 //! | Dialect | Alias | Example request | Module |
 //! |---|---|---|---|
@@ -63,6 +63,8 @@ pub(crate) struct DialectHandler {
     pub(crate) dialect_limits: DialectLimits,
     /// The user for requests without credentials.
     pub(crate) user: Option<Arc<str>>,
+    /// Whether `v1-raw` admits web pages of any origin, as its original did.
+    allows_any_origin: bool,
     counters: v1_raw::Counters,
 }
 
@@ -78,7 +80,21 @@ impl DialectHandler {
             namespace,
             dialect_limits,
             user: user.map(Arc::from),
+            allows_any_origin: true,
             counters: v1_raw::Counters::default(),
+        }
+    }
+
+    /// The handler for `legacy_apis`. It admits nobody whom the native API would refuse.
+    pub(crate) fn beside_native(limits: DialectLimits) -> Self {
+        Self {
+            allows_any_origin: false,
+            ..Self::new(
+                Dialect::Auto,
+                firn_service::DEFAULT_NAMESPACE.into(),
+                limits,
+                None,
+            )
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::config::{Config, Timeouts};
 use crate::dialect::{DialectHandler, Session};
 use crate::drain::{Phase, reached};
 use crate::grpc::{self, GrpcFrontend};
+use crate::http::route::is_legacy_path;
 use crate::http::{HttpFrontend, RequestHandler, problem};
 use crate::http2::{self, AnyBody, Replies};
 use crate::net::handshake::Handshake;
@@ -105,6 +106,8 @@ pub(super) struct Builders {
     pub(super) http1: http1::Builder,
     pub(super) config: Arc<Config>,
     pub(super) grpc: Arc<GrpcFrontend>,
+    /// Set with `legacy_apis`.
+    pub(super) legacy: Option<Arc<DialectHandler>>,
 }
 
 pub(super) async fn serve_connection(
@@ -160,10 +163,13 @@ pub(super) async fn serve_connection(
             let handler = Arc::clone(&handler);
             let activity = Arc::clone(&activity);
             let session = Arc::new(Session::default());
-            let service = service_fn(move |request| {
+            let legacy = builders.legacy;
+            let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
                 let handler = Arc::clone(&handler);
                 let activity = Arc::clone(&activity);
-                let dialect_handler = dialect_handler.clone();
+                let dialect_handler = dialect_handler
+                    .clone()
+                    .or_else(|| legacy_handler(legacy.as_ref(), request.uri()));
                 let session = Arc::clone(&session);
                 async move {
                     let connection = Arc::clone(&activity);
@@ -205,6 +211,15 @@ pub(super) async fn serve_connection(
     drop(alive);
 }
 
+/// The handler of `legacy_apis`, if a request to a native listener is for it.
+fn legacy_handler(
+    legacy: Option<&Arc<DialectHandler>>,
+    uri: &http::Uri,
+) -> Option<Arc<DialectHandler>> {
+    let legacy = legacy?;
+    is_legacy_path(uri.path()).then(|| Arc::clone(legacy))
+}
+
 /// Runs a connection of a cluster node, and closes it if the node stops belonging to its store.
 pub(super) async fn until_dismissed(standing: Arc<Standing>, connection: impl Future<Output = ()>) {
     tokio::select! {
@@ -226,10 +241,12 @@ async fn serve_http2(
     let replies = Arc::new(Replies::new(timeouts.write));
     let request_replies = Arc::clone(&replies);
     let grpc = builders.grpc;
+    let legacy = builders.legacy;
     let shared_activity = Arc::clone(&activity);
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let handler = Arc::clone(&handler);
         let grpc = Arc::clone(&grpc);
+        let legacy = legacy_handler(legacy.as_ref(), request.uri());
         let activity = Arc::clone(&shared_activity);
         let replies = Arc::clone(&request_replies);
         async move {
@@ -239,6 +256,10 @@ async fn serve_http2(
                 grpc.handle(&handler, request, activity)
                     .await
                     .map(AnyBody::Grpc)
+            } else if let Some(legacy) = legacy {
+                let session = Session::default();
+                let reply = Box::pin(legacy.handle(&handler, request, activity, &session));
+                reply.await.map(AnyBody::Http)
             } else {
                 handler.handle(request, activity).await.map(AnyBody::Http)
             };

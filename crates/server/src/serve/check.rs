@@ -142,8 +142,13 @@ fn try_bind(address: SocketAddr) -> std::io::Result<()> {
     socket.bind(address)
 }
 
-/// Checks that the namespaces of the dialects can be created.
+/// Checks that the settings of the dialects agree, and that their namespaces can be created.
 fn check_dialects(config: &Config) -> Result<(), ConfigError> {
+    if config.legacy_apis && config.http_dialect.dialect.is_some() {
+        let detail =
+            "it adds to the native API, which http_dialect replaces; remove one of the two";
+        return Err(refuse("legacy_apis", detail));
+    }
     let others = config.dialect.iter().map(|listener| &listener.api);
     for api in others.chain([&config.http_dialect]) {
         let name = &api.namespace;

@@ -397,6 +397,85 @@ async fn listeners_share_a_store_and_keep_to_their_namespace() {
     server.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn one_flag_serves_all_dialects_beside_the_native_api() {
+    let without = Running::start().await;
+    let with = Running::start_with(|config| config.legacy_apis = true).await;
+    let json = [("content-type", "application/json")];
+    for (request, body, expected) in [
+        ("POST /kv/a", r#"{"value":"1"}"#, ""),
+        ("POST /kv/batch", r#"[{"key":"b","value":"2"}]"#, ""),
+        ("GET /kv/a", "", r#"{"key":"a","value":"1"}"#),
+        ("GET /kv/?start=a&end=b", "", r#"{"a":"1","b":"2"}"#),
+        ("DELETE /kv/a", "", ""),
+        ("POST /put", r#"{"key":"c","data":"3"}"#, ""),
+        ("POST /batchput", r#"{"d":"4"}"#, ""),
+        ("GET /read?key=c", "", "3"),
+        ("GET /readrange?start=d&end=d", "", r#"{"d":"NA=="}"#),
+        ("DELETE /delete?key=c", "", ""),
+        ("GET /health-check", "", "OK"),
+        ("PUT /v1/e", "5", ""),
+        ("GET /v1/e", "", "5"),
+        ("DELETE /v1/e", "", ""),
+        ("PUT /?key=f&value=6", "", ""),
+        ("POST /batchput", r#"{"Keys":["g"],"Values":["7"]}"#, ""),
+        ("GET /?key=f", "", "6"),
+        ("GET /range?start=f&end=g", "", r#"["6","7"]"#),
+        ("DELETE /?key=f", "", ""),
+        (
+            "POST /kv/put",
+            r#"{"key":"h","value":"8"}"#,
+            r#"{"status":"ok"}"#,
+        ),
+        (
+            "POST /kv/batch-put",
+            r#"{"items":[{"key":"i","value":"9"}]}"#,
+            r#"{"status":"ok","count":1}"#,
+        ),
+        ("GET /kv/read/h", "", r#"{"key":"h","value":"8"}"#),
+        (
+            "GET /kv/read-range?start=i&end=i",
+            "",
+            r#"{"data":[{"key":"i","value":"9"}]}"#,
+        ),
+        ("DELETE /kv/delete/h", "", r#"{"status":"deleted"}"#),
+    ] {
+        let (method, target) = request.split_once(' ').unwrap();
+        let served = with.send(method, target, &json, body.as_bytes()).await;
+        assert!(served.status < 300, "{request}: {}", served.status);
+        assert_eq!(served.text().trim_end(), expected, "{request}");
+        let refused = without.send(method, target, &json, body.as_bytes()).await;
+        refused.problem(404, "route_not_found");
+        assert!(refused.text().contains("--legacy-apis"), "{request}");
+    }
+    assert_eq!(with.get("/v1/range").await.json()["count"], 4);
+    for target in [
+        "/health",
+        "/healthz",
+        "/v1/batch",
+        "/v1/keys/x",
+        "/v1/admin/x",
+        "/nope",
+    ] {
+        assert_eq!(
+            with.get(target).await.text(),
+            without.get(target).await.text()
+        );
+    }
+    let page = [("origin", "http://other.example")];
+    with.send("PUT", "/v1/e", &page, b"5")
+        .await
+        .problem(403, "foreign_origin");
+    with.put(
+        "/v1/users/ada",
+        br#"{"password":"secret","grants":["admin"]}"#,
+    )
+    .await;
+    assert_eq!(with.get("/kv/b").await.status, 401);
+    with.stop().await;
+    without.stop().await;
+}
+
 /// When dialects share a route, the body or the number of path segments selects the dialect.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_port_serves_all_dialects() {
