@@ -190,6 +190,28 @@ await run(async () => {
     await press('Continue');
     await eventually(names, ['events', 'jobs', 'scores', 'user:1:tags']);
   });
+  await step(page, 'browse and count a range', async () => {
+    const keys = page.locator('.range tbody a');
+    const shown = async () => [await keys.first().textContent(), await keys.count()];
+    await visit('#/range');
+    await type('Start', 'log:0000010');
+    await type('End', 'log:0000130');
+    await press('Show');
+    await eventually(shown, ['log:0000010', 100]);
+    await press('Next');
+    await eventually(shown, ['log:0000110', 20]);
+    await press('Previous');
+    await eventually(shown, ['log:0000010', 100]);
+    for (const label of ['Include the end', 'Descending', 'Values']) await page.getByLabel(label).check();
+    await press('Show');
+    await eventually(shown, ['log:0000130', 100]);
+    await press('Count');
+    await page.getByText('121 keys').waitFor();
+    await shoot('range');
+    await keys.first().click();
+    await pane.getByRole('heading', { name: 'log:0000130' }).waitFor();
+  });
+
   await step(page, 'edit a hash', async () => {
     await open('user:1:cart');
     await press('Edit', element('apples'));

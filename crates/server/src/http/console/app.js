@@ -3,6 +3,7 @@
 import { ask, isSignedIn, json, Refused, signIn, signOut, user } from './api.js';
 import { button, make, note, problemsOf } from './page.js';
 import * as data from './data.js';
+import * as range from './browse.js';
 import * as indexes from './indexes.js';
 import * as health from './health.js';
 import * as cluster from './cluster.js';
@@ -10,7 +11,7 @@ import * as shards from './shards.js';
 import * as users from './users.js';
 import { Permissions } from './permissions.js';
 
-const PAGES = { data, indexes, health, cluster, shards, users };
+const PAGES = { data, range, indexes, health, cluster, shards, users };
 const LOOK_INTERVAL_MS = 3000;
 const main = document.getElementById('main');
 let leave = () => {};

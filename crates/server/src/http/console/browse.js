@@ -1,0 +1,113 @@
+// The page that browses a range of keys, in either direction, and counts it.
+//
+// Each page is read when it is shown. A snapshot would expire while somebody looks at one.
+
+import { base64url, fromBase64, json, place } from './api.js';
+import { preview } from './bytes.js';
+import { bytesInput, messageOf } from './forms.js';
+import { formatLink } from './link.js';
+import { button, count, make, note, table, until } from './page.js';
+import { PAGE_ITEMS, Pager } from './pager.js';
+import { DOCUMENT } from './types.js';
+
+/** More than a preview shows, and a whole number of base64 groups. */
+const DECODED_CHARACTERS = 4096;
+
+/** @typedef {{ key_b64: string, value_b64?: string, type?: string, version: number, expires_at_ms?: number }} Entry */
+
+/** @param {Entry} entry */
+function valueCell({ type, value_b64: value = '' }) {
+  if (type && type !== DOCUMENT) return make('span', { class: 'faint' }, type);
+  return make('span', { class: 'key' }, preview(fromBase64(value.slice(0, DECODED_CHARACTERS))));
+}
+
+/** @type {(ns: string, entries: Entry[], hasValues: boolean) => HTMLElement} */
+function entryTable(ns, entries, hasValues) {
+  const rows = entries.map((entry) => {
+    const key = fromBase64(entry.key_b64);
+    return [
+      make('a', { class: 'key', href: formatLink({ ns, key }) }, preview(key)),
+      ...(hasValues ? [valueCell(entry)] : []),
+      entry.expires_at_ms ? until(entry.expires_at_ms) : '\u2013',
+      String(entry.version),
+    ];
+  });
+  return table(['Key', ...(hasValues ? ['Value'] : []), 'Expires', '#Version'], rows, 'No keys in this range.', true);
+}
+
+/** @param {string} text */
+function checkbox(text) {
+  /** @type {HTMLInputElement} */
+  const box = make('input', { type: 'checkbox' });
+  return { node: make('label', {}, box, text), read: () => box.checked };
+}
+
+/** @param {HTMLElement} main */
+export async function show(main) {
+  /** @type {{ namespaces: { name: string }[] }} */
+  const { namespaces } = await json('/v1/ns');
+  const namespace = make('select', { 'aria-label': 'Namespace' },
+    namespaces.map(({ name }) => make('option', { value: name, selected: name === 'default' }, name)));
+  const bounds = { start: bytesInput('Start'), end: bytesInput('End'), prefix: bytesInput('Prefix') };
+  const includeEnd = checkbox('Include the end');
+  const descending = checkbox('Descending');
+  const values = checkbox('Values');
+  const total = make('span', { role: 'status' });
+  const results = make('div');
+  let counting = new AbortController();
+
+  const rangePath = () => {
+    let path = `${place(namespace.value)}/range?key_enc=base64url&include_end=${includeEnd.read()}`;
+    for (const [name, input] of Object.entries(bounds)) {
+      const bound = input.read();
+      if (bound.length) path += `&${name}=${base64url(bound)}`;
+    }
+    return path;
+  };
+  const forgetCount = () => {
+    counting.abort();
+    total.replaceChildren();
+  };
+  const countKeys = async () => {
+    forgetCount();
+    counting = new AbortController();
+    const { signal } = counting;
+    total.replaceChildren('Counting\u2026 ', button('Stop', forgetCount));
+    try {
+      const page = await json(`${rangePath()}&count_only`, { signal });
+      total.replaceChildren(`${count(page.count)} ${page.count === 1 ? 'key' : 'keys'}`);
+    } catch (error) {
+      if (!signal.aborted) total.replaceChildren(make('span', { class: 'bad' }, messageOf(error)));
+    }
+  };
+  const newPager = () => {
+    const ns = namespace.value;
+    const hasValues = values.read();
+    const path = `${rangePath()}&reverse=${descending.read()}&keys_only=${!hasValues}&limit=${PAGE_ITEMS}&enc=base64`;
+    const read = async (/** @type {string} */ cursor) => {
+      /** @type {{ entries: Entry[], next_cursor: string | null }} */
+      const page = await json(path, { headers: cursor ? { 'KV-Cursor': cursor } : {} });
+      return { items: page.entries, next: page.next_cursor };
+    };
+    return new Pager(read, (entries) => entryTable(ns, entries, hasValues));
+  };
+  const browse = (/** @type {Event} */ event) => {
+    event.preventDefault();
+    try {
+      const pager = newPager();
+      results.replaceChildren(pager.node);
+      pager.restart();
+    } catch (error) {
+      results.replaceChildren(note(messageOf(error), 'bad'));
+    }
+  };
+
+  main.replaceChildren(make('div', { class: 'range' },
+    make('form', { onsubmit: browse, oninput: forgetCount },
+      make('div', { class: 'bar title' }, make('h1', {}, 'Range'), namespace),
+      make('div', { class: 'bounds' }, Object.values(bounds).map(({ node }) => node)),
+      make('div', { class: 'bar' }, includeEnd.node, descending.node, values.node),
+      make('div', { class: 'bar' }, make('button', { class: 'main' }, 'Show'), button('Count', countKeys), total)),
+    results));
+  return forgetCount;
+}
