@@ -9,17 +9,26 @@ does all that is needed. By hand: a Python with schemathesis on the path,
     python3 tests/clients/http_fuzz.py target/debug/firn [N]
 """
 
+import json
 import pathlib
 import signal
 import subprocess
 import sys
 import tempfile
+import urllib.request
 
 # A watch has no end. Its refusals are tested beside it.
 LEFT_OUT = "watch$"
 # That a request is refused which the document allows is no mistake: conditions that do not hold, bounds
 # in the wrong order, names that are taken, parameters that exclude each other.
 LEFT_OUT_CHECKS = "positive_data_acceptance"
+
+
+def with_short_flags(node):
+    """Adds the other spellings of a flag, which the document leaves out for the sake of generators."""
+    if node.get("in") == "query" and node["schema"] == {"type": "boolean"}:
+        node["schema"] = {"anyOf": [node["schema"], {"enum": [1, 0, "1", "0", ""]}]}
+    return node
 
 
 def main():
@@ -34,8 +43,10 @@ def main():
         try:
             line = server.stdout.readline()
             address = dict(word.split("=", 1) for word in line.split()[1:])["http"]
+            document = json.load(urllib.request.urlopen(f"http://{address}/openapi.json"), object_hook=with_short_flags)
+            pathlib.Path(directory, "openapi.json").write_text(json.dumps(document))
             found = subprocess.run(
-                [schemathesis, "run", f"http://{address}/openapi.json",
+                [schemathesis, "run", "openapi.json", "--url", f"http://{address}",
                  "--exclude-path-regex", LEFT_OUT,
                  "--max-examples", examples,
                  "--exclude-checks", LEFT_OUT_CHECKS,

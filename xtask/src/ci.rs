@@ -54,6 +54,7 @@ fn run_tests(steps: &mut Steps) {
         steps.run("cargo test", quick_tests);
         steps.run("other tests", other_tests);
         steps.run("fuzz", || fuzz::fuzz(&["--seconds", "10"]));
+        steps.run("generated clients", crate::clients::generated);
         steps.run("slowest tests", print_slowest_tests);
     }
 }

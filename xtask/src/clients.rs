@@ -37,6 +37,14 @@ pub(crate) fn failover(args: &[&str]) -> Result {
     )
 }
 
+/// Runs `tests/clients/generated/run.sh`.
+pub(crate) fn generated() -> Result {
+    let mut script = Command::new("sh");
+    script.arg("tests/clients/generated/run.sh");
+    script.args([build_firn()?, target("generated-clients")]);
+    run("generated-clients", &mut script)
+}
+
 pub(crate) fn grpc() -> Result {
     let packages = ["grpcio", "grpcio-reflection", "grpcio-health-checking"];
     let mut script = Command::new(virtualenv("grpc-client", &packages)?);

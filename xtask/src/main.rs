@@ -109,6 +109,8 @@ Third-party clients (need python3 and a package registry):
                   what it skips)
   failover [BINARY [KILLS]]
                   Write with redis-py, ioredis and HTTP through 50 kills of the leader (needs node)
+  generated-clients
+                  Generate Python and TypeScript clients from /openapi.json, and use them (needs node)
   redis-suites [--shards] [--short] [BINARY] [UNIT...]
                   Run Redis's own test suites (needs tclsh and redis-server). --shards compares two
                   shards, between which ranges move, with one cluster
@@ -199,6 +201,7 @@ fn main() -> ExitCode {
         Some("client-examples") => client_examples::run_all(&words),
         Some("failover") => clients::failover(&words),
         Some("grpc-client") => clients::grpc(),
+        Some("generated-clients") => clients::generated(),
         Some("http-fuzz") => clients::http_fuzz(&words),
         Some("kubernetes") => deployment::kubernetes(&words),
         Some("alerts") => deployment::alerts(&words),

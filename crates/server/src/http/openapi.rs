@@ -64,6 +64,28 @@ mod tests {
     }
 
     #[test]
+    fn a_generator_can_type_everything() {
+        let document = document();
+        let mut nodes = vec![&document];
+        while let Some(node) = nodes.pop() {
+            assert!(
+                node["type"] != "array" || node["items"].is_object(),
+                "{node}"
+            );
+            assert!(node["enum"].is_null() || node["type"].is_string(), "{node}");
+            for (_, media) in node["content"].as_object().into_iter().flatten() {
+                assert!(media["schema"].is_object(), "{node}");
+            }
+            nodes.extend(node.as_array().into_iter().flatten());
+            nodes.extend(
+                node.as_object()
+                    .into_iter()
+                    .flat_map(|members| members.values()),
+            );
+        }
+    }
+
+    #[test]
     fn every_schema_that_is_referred_to_exists() {
         let document = document();
         let text = document.to_string();

@@ -1,5 +1,9 @@
 //! Generates `/openapi.json`.
+//!
+//! Generators of clients drop what they cannot type. So each body has a schema, each array has `items`, and an
+//! enumeration has one type. A flag is described as a boolean, although the server also accepts `1`, `0` and no value.
 
+use http::StatusCode;
 use serde_json::{Value, json};
 
 use crate::http::openapi::operations::{OPERATIONS, Operation, paths_of};
@@ -43,6 +47,7 @@ fn describe(operation: &Operation, path: &str) -> Value {
         ("ns", "Name of the namespace, percent-encoded."),
         ("name", "Name of the user or role, percent-encoded."),
         ("copy", "Name of the temporary checkpoint."),
+        ("snapshot", "The `snapshot` of a page."),
         ("file", "Name of the file."),
         (
             "key",
@@ -57,15 +62,30 @@ fn describe(operation: &Operation, path: &str) -> Value {
         .iter()
         .filter(|p| operation.parameters.contains(&p.name))
     {
+        if path.contains("{ns}") && matches!(p.name, "ns" | "all_ns") {
+            continue;
+        }
         parameters.push(json!({ "name": p.name, "in": p.location, "description": p.help, "schema": parameter_schema(p) }));
     }
     let mut replies = serde_json::Map::new();
     for (status, help, body) in operation.replies {
-        replies.insert(status.to_string(), reply(help, body));
+        let mut described = reply(help, body);
+        if *status < StatusCode::BAD_REQUEST.as_u16() {
+            for (name, help) in headers_of(operation) {
+                described["headers"][name] =
+                    json!({ "description": help, "schema": { "type": "string" } });
+            }
+        }
+        replies.insert(status.to_string(), described);
     }
+    let problem = if operation.method == "head" {
+        ""
+    } else {
+        "Problem"
+    };
     replies.insert(
         "default".into(),
-        reply("See docs/reference/errors.md.", "Problem"),
+        reply("See docs/reference/errors.md.", problem),
     );
     let id = path
         .replace("/v1/", "")
@@ -82,6 +102,25 @@ fn describe(operation: &Operation, path: &str) -> Value {
     described
 }
 
+/// The name and the description of a header.
+type Header = (&'static str, &'static str);
+
+/// The headers of an operation's successful replies.
+fn headers_of(operation: &Operation) -> &'static [Header] {
+    const ETAG: Header = ("ETag", "The key's version in quotes, for `If-Match`.");
+    const EXPIRY: Header = ("KV-Expires-At", "The expiry time in Unix seconds, if any.");
+    const CONSISTENCY: Header = ("KV-Consistency", "The consistency of the read.");
+    const VERSION: Header = ("KV-Version", "The version of the write.");
+    const DURABILITY: Header = ("KV-Durability", "The durability of the write.");
+    match (operation.method, operation.path) {
+        ("get" | "head", "/v1/keys/{key}") => &[ETAG, EXPIRY, CONSISTENCY],
+        ("put", "/v1/keys/{key}") => &[ETAG, VERSION, DURABILITY],
+        ("delete", "/v1/keys/{key}" | "/v1/range") => &[VERSION, DURABILITY],
+        ("get", "/v1/range") => &[CONSISTENCY],
+        _ => &[],
+    }
+}
+
 fn reply(help: &str, body: &str) -> Value {
     if body.is_empty() {
         return json!({ "description": help });
@@ -91,16 +130,19 @@ fn reply(help: &str, body: &str) -> Value {
 
 fn content(body: &str) -> Value {
     let schema = json!({ "$ref": format!("#/components/schemas/{body}") });
+    let text = json!({ "schema": { "type": "string" } });
     match body {
-        "bytes" | "file" => json!({ "application/octet-stream": {} }),
-        "text" => json!({ "text/plain": { "schema": { "type": "string" } } }),
-        "page" => json!({ "text/html": { "schema": { "type": "string" } } }),
-        "any" => json!({ "application/json": {} }),
+        "bytes" | "file" => {
+            json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } })
+        }
+        "text" => json!({ "text/plain": text }),
+        "page" => json!({ "text/html": text }),
+        "any" => json!({ "application/json": { "schema": { "type": "object" } } }),
         "Problem" => json!({ "application/problem+json": { "schema": schema } }),
         "WatchLine" => {
-            json!({ "application/x-ndjson": { "schema": schema }, "text/event-stream": {} })
+            json!({ "application/x-ndjson": { "schema": schema }, "text/event-stream": text })
         }
-        "Page" => json!({ "application/json": { "schema": schema }, "application/x-ndjson": {} }),
+        // The stream of a range is left to the description. Generators would make its type part of each page's.
         _ => json!({ "application/json": { "schema": schema } }),
     }
 }
@@ -119,16 +161,13 @@ fn parameter_schema(parameter: &Parameter) -> Value {
             return json!({ "type": "array", "items": one });
         }
         "limit" => return json!({ "type": kind, "minimum": 1 }),
-        "from" | "offset" | "bytes" | "to" => return json!({ "type": kind, "minimum": 0 }),
+        "from" | "offset" | "bytes" | "to" => {
+            return json!({ "type": kind, "format": "int64", "minimum": 0 });
+        }
         "If-Match" | "If-None-Match" => {
             let tag = "(W/)?\"[^\"]*\"";
             let pattern = format!("^(\\*|{tag}( *, *{tag})*)$");
             return json!({ "type": kind, "pattern": pattern });
-        }
-        // The query forms of a boolean. An empty value, as in `?verbose`, means true, except for `all`.
-        "all" => return json!({ "anyOf": [{ "type": kind }, { "enum": [1, 0, "1", "0"] }] }),
-        _ if kind == "boolean" => {
-            return json!({ "anyOf": [{ "type": kind }, { "enum": [1, 0, "1", "0", ""] }] });
         }
         _ => return json!({ "type": kind }),
     };

@@ -22,15 +22,24 @@ pub struct Operation {
 }
 
 const NOT_SHARDED: &str = "The store is not sharded.";
+const KEY_REUSED: (u16, &str, &str) = (
+    422,
+    "The idempotency key belongs to a different request.",
+    "Problem",
+);
 const READ: &[&str] = &["consistency", "key_enc", "If-Match", "If-None-Match"];
 const RANGE: &[&str] = &[
     "start",
     "end",
+    "include_end",
     "prefix",
     "reverse",
     "limit",
     "max_bytes",
     "keys_only",
+    "count_only",
+    "snapshot",
+    "fingerprint",
     "parts",
     "cursor",
     "enc",
@@ -83,6 +92,8 @@ pub const OPERATIONS: &[Operation] = &[
             "key_enc",
             "If-Match",
             "If-None-Match",
+            "Idempotency-Key",
+            "idempotency_key",
         ],
         body: Some("bytes"),
         replies: &[
@@ -91,6 +102,7 @@ pub const OPERATIONS: &[Operation] = &[
             (412, "The condition failed.", "Problem"),
             (413, "Key or value too large.", "Problem"),
             (415, "The body has a `Content-Encoding`.", "Problem"),
+            KEY_REUSED,
             (507, "The disk is full.", "Problem"),
         ],
     },
@@ -98,11 +110,18 @@ pub const OPERATIONS: &[Operation] = &[
         method: "delete",
         path: "/v1/keys/{key}",
         summary: "Delete a key. Succeeds even if the key does not exist.",
-        parameters: &["durability", "key_enc", "If-Match"],
+        parameters: &[
+            "durability",
+            "key_enc",
+            "If-Match",
+            "Idempotency-Key",
+            "idempotency_key",
+        ],
         body: None,
         replies: &[
             (204, "The key no longer exists.", ""),
             (412, "The `If-Match` condition failed.", "Problem"),
+            KEY_REUSED,
         ],
     },
     Operation {
@@ -118,28 +137,53 @@ pub const OPERATIONS: &[Operation] = &[
                 "Page",
             ),
             (400, "Invalid parameter or cursor.", "Problem"),
+            (
+                410,
+                "The snapshot is gone. Read the range again without a cursor.",
+                "Problem",
+            ),
         ],
+    },
+    Operation {
+        method: "delete",
+        path: "/v1/snapshots/{snapshot}",
+        summary: "Release the snapshot of a range whose further pages are not needed.",
+        parameters: &[],
+        body: None,
+        replies: &[(204, "Released, or there was no such snapshot.", "")],
     },
     Operation {
         method: "delete",
         path: "/v1/range",
         summary: "Delete all keys in a range atomically.",
-        parameters: &["start", "end", "prefix", "all", "durability", "key_enc"],
+        parameters: &[
+            "start",
+            "end",
+            "include_end",
+            "prefix",
+            "all",
+            "durability",
+            "key_enc",
+            "Idempotency-Key",
+            "idempotency_key",
+        ],
         body: None,
         replies: &[
             (204, "The keys no longer exist.", ""),
             (400, "No bound, or an empty range.", "Problem"),
+            KEY_REUSED,
         ],
     },
     Operation {
         method: "post",
         path: "/v1/batch",
-        summary: "Write several keys atomically, with optional conditions.",
-        parameters: &["durability"],
+        summary: "Read and write several keys atomically, with optional conditions.",
+        parameters: &["durability", "Idempotency-Key", "idempotency_key"],
         body: Some("Batch"),
         replies: &[
-            (200, "The whole batch was written.", "BatchReply"),
+            (200, "The whole batch was applied.", "BatchReply"),
             (412, "A condition failed. Nothing was written.", "Problem"),
+            KEY_REUSED,
         ],
     },
     Operation {
@@ -161,12 +205,13 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/command",
         summary: "Run a Redis data command, or several as one transaction.",
-        parameters: &[],
+        parameters: &["Idempotency-Key", "idempotency_key"],
         body: Some("Command"),
         replies: &[
             (200, "The command's reply.", "CommandReply"),
             (400, "Unknown command or invalid arguments.", "Problem"),
             (409, "The key holds a value of another type.", "Problem"),
+            KEY_REUSED,
         ],
     },
     Operation {
@@ -179,6 +224,7 @@ pub const OPERATIONS: &[Operation] = &[
             "prefix",
             "start",
             "end",
+            "include_end",
             "from",
             "token",
             "keys_only",
@@ -208,7 +254,7 @@ pub const OPERATIONS: &[Operation] = &[
             ),
             (
                 503,
-                "`limits.watches` is reached, or the cluster has no leader.",
+                "`limits.watches` is reached, or this node has no quorum.",
                 "Problem",
             ),
         ],

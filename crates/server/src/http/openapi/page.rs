@@ -9,43 +9,8 @@ use crate::http::openapi::schemas::schemas;
 
 /// The page `docs/reference/http.md`.
 pub fn http_page() -> String {
-    let mut page = String::from(
-        "# HTTP\n\n\
-         <!-- Generated from crates/server/src/http/openapi. See CONTRIBUTING.md. -->\n\n\
-         `/openapi.json` describes this API in OpenAPI 3.1. See also the [error codes](errors.md) and the \
-         [limits](limits.md).\n\n\
-         ```\n\
-         curl -T photo.jpg http://127.0.0.1:8080/v1/keys/photos/1\n\
-         curl http://127.0.0.1:8080/v1/keys/photos/1 -o copy.jpg\n\
-         curl 'http://127.0.0.1:8080/v1/range?prefix=photos/&keys_only'\n\
-         curl -H 'Accept: application/x-ndjson' http://127.0.0.1:8080/v1/range\n\
-         curl http://127.0.0.1:8080/v1/batch -d '{\"ops\":[{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"},{\"op\":\"delete\",\"key\":\"b\"}]}'\n\
-         curl http://127.0.0.1:8080/v1/mget -d '{\"keys\":[\"a\",{\"b64\":\"/w==\"}]}'\n\
-         ```\n\n\
-         - A value is the raw body. A key is any bytes, percent-encoded in the path, where `/` needs \
-         no escaping.\n\
-         - A value is written whole and stored without headers. A request with `Content-Range` is \
-         therefore rejected (400), as is one with a `Content-Encoding` that transforms the body (415).\n\
-         - The `ETag` is the key's [version](../concepts/data-model.md#versions).\n\
-         - In JSON, `\"key\"` holds text and `\"key_b64\"` any bytes in base64. The same applies to \
-         `value`, `start`, `end` and `prefix`. In a query, `+` is a space.\n\
-         - Unknown parameters are an error. `OPTIONS` lists the methods of a path.\n\
-         - Requests from web pages of other origins get 403 `foreign_origin`. On a server without \
-         certificates, users or `insecure`, so does any `Host` other than `localhost`, an IP address, or a name in \
-         `advertise_http` or `join`. \
-         A proxy must send an accepted `Host`.\n\
-         - `/v1/keys`, `/v1/range`, `/v1/batch`, `/v1/mget`, `/v1/command` and `/v1/watch` use the \
-         namespace `default`. Under `/v1/ns/{ns}` they use the named namespace, which must exist.\n\
-         - A batch's conditions are checked against the state before the batch. An operation is one of\n  \
-         `{\"op\":\"put\",\"key\":..,\"value\":..,\"ttl\":\"30s\"}`, `{\"op\":\"delete\",\"key\":..}`, \
-         `{\"op\":\"delete_range\",\"prefix\":..}` (or `start`, `end`), \
-         `{\"op\":\"check\",\"key\":..}`; `\"if_absent\":true`, `\"if_exists\":true` or \
-         `\"if_version\":7` may be added to those with a key, `ns` to all.\n\
-         - Each page is read from its own snapshot. A stream uses one snapshot throughout.\n\
-         - The same port serves HTTP/2 with prior knowledge (`curl --http2-prior-knowledge`) and \
-         [gRPC](grpc.md).\n\n\
-         ## Routes\n\n",
-    );
+    let mut page = String::from(include_str!("introduction.txt"));
+    page.push_str("\n## Routes\n\n");
     for operation in OPERATIONS {
         let namespaced_path = if has_namespaced_route(operation.path) {
             " (also under `/v1/ns/{ns}`)"

@@ -44,11 +44,26 @@ pub const PARAMETERS: &[Parameter] = &[
          the server's setting. Echoed in `KV-Durability`.",
     ),
     parameter(
+        "Idempotency-Key",
+        "header",
+        "string",
+        "A unique text of 1 to 255 printable ASCII characters. The write is applied once: for 10 minutes, a \
+         repeat on any node gets the first result. A refusal, such as 429 or 503, is not such a result.",
+    ),
+    parameter(
+        "idempotency_key",
+        "query",
+        "string",
+        "The same as `Idempotency-Key`. A server that does not support it refuses the parameter, but would ignore \
+         the header.",
+    ),
+    parameter(
         "type",
         "query",
         "string",
-        "`string` (default) stores the body as it is, whatever its `Content-Type`. `json` validates it, and stores a \
-         JSON document, which a `GET` returns as `application/json`.",
+        "`string` (default) stores the body as it is. `json` validates it, and stores a JSON document, which a \
+         `GET` returns as `application/json`. Without `type`, a `PUT` with `If-Match` and `Content-Type: \
+         application/json` keeps a document a document.",
     ),
     parameter(
         "ttl",
@@ -82,6 +97,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "First key of the range, inclusive.",
     ),
     parameter("end", "query", "string", "End of the range, exclusive."),
+    parameter("include_end", "query", "boolean", "Make `end` inclusive."),
     parameter(
         "prefix",
         "query",
@@ -108,6 +124,25 @@ pub const PARAMETERS: &[Parameter] = &[
         "Maximum total size of keys and values, such as `1MiB`. The first entry is always returned.",
     ),
     parameter("keys_only", "query", "boolean", "Omit values."),
+    parameter(
+        "count_only",
+        "query",
+        "boolean",
+        "Return no entries, only the `count` of the whole range, up to `limit` if that is given. It reads every \
+         key.",
+    ),
+    parameter(
+        "snapshot",
+        "query",
+        "boolean",
+        "Read all pages from [one snapshot](#snapshots), and return a `watch_token`. Set it for each page.",
+    ),
+    parameter(
+        "fingerprint",
+        "query",
+        "boolean",
+        "Return a `fingerprint` of the part of the range that the page covers, for `check_range` in a batch.",
+    ),
     parameter(
         "parts",
         "query",
@@ -148,7 +183,8 @@ pub const PARAMETERS: &[Parameter] = &[
         "token",
         "query",
         "string",
-        "In a sharded store: the `token` of the last line that the client received. The watch resumes after it.",
+        "The `watch_token` of a range with the same bounds, or the `token` of the last line that the client \
+         received. The watch continues after it.",
     ),
     parameter(
         "offset",
