@@ -38,6 +38,15 @@ def check_batch_and_range(client: Client) -> None:
     assert [entry.version for entry in entries] == written.versions
 
 
+def check_repeated_write(client: Client) -> None:
+    batch = Batch([BatchOp(op=BatchOpOp.INCREMENT, key="counter", by=5)])
+    first = post_batch.sync(client=client, body=batch, idempotency_key_query="once")
+    assert isinstance(first, BatchReply) and first.results and first.results[0], first
+    assert first.results[0].value == "5"
+    assert post_batch.sync(client=client, body=batch, idempotency_key_header="once") == first
+
+
 with Client(base_url=sys.argv[1]) as connection:
     check_keys(connection)
     check_batch_and_range(connection)
+    check_repeated_write(connection)

@@ -1,9 +1,11 @@
 //! Snapshot pages and their watch tokens, in a cluster and over shards.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use firn_testkit::http::raw;
 use firn_testkit::server::{At, Fate, Store};
+use firn_testkit::size::sized;
 use firn_testkit::wait::eventually;
 use serde_json::{Value, json};
 
@@ -178,7 +180,11 @@ async fn a_watch_leaves_out_the_committed_intents_that_its_snapshot_shows() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: cargo xtask test"]
 async fn an_unrelated_shard_that_stays_down_costs_only_the_watch_token() {
-    let mut store = Store::split_at_m([1, 1]).await;
+    let mut store = Store::configured(&[1, 1], |_, config| {
+        config.request_timeout = Duration::from_secs(4)
+    })
+    .await;
+    store.move_range("default", "m", "", 1).await;
     store.put((0, 0), "a", "1").await;
     store.stop_shard(1).await;
     let get = async |target: &str| store.send((0, 0), "GET", target, &[], b"").await;
@@ -194,4 +200,92 @@ async fn an_unrelated_shard_that_stays_down_costs_only_the_watch_token() {
     );
     get(&watch).await.problem(410, "version_too_old");
     assert_eq!(get("/v1/range?snapshot").await.status, 503);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn pages_and_watches_are_exact_during_transactions_and_moves() {
+    const KEYS: [&str; 3] = ["a", "g", "z"];
+    let store = Store::start(&[1, 1, 1]).await;
+    store.move_range("default", "m", "", 1).await;
+    let batch = json!({ "ops": KEYS.map(|key| json!({"op": "increment", "key": key})) });
+    assert_eq!(
+        store.post((0, 0), "/v1/batch", batch.clone()).await.status,
+        200
+    );
+    let write = async {
+        for at in store.all_nodes().into_iter().cycle() {
+            store.post(at, "/v1/batch", batch.clone()).await;
+        }
+    };
+    let move_keys = async {
+        for shard in [1, 2, 0].into_iter().cycle() {
+            store.move_range("default", "f", "h", shard).await;
+        }
+    };
+    let number = |entry: &Value| entry["value"].as_str().unwrap().parse::<u64>().unwrap();
+    let read = async {
+        for at in store.all_nodes().into_iter().cycle().take(sized(20, 300)) {
+            let first = page(&store, at, "limit=1").await;
+            let count = number(&first["entries"][0]);
+            assert_eq!(
+                read_on(&store, &first, "limit=1").await,
+                format!("a{count} g{count} z{count}")
+            );
+            let mut cached = BTreeMap::from(KEYS.map(|key| (key.to_owned(), count)));
+            let mut lines = watch(&store, at, &first["watch_token"]).await;
+            while cached.values().any(|value| *value == count) {
+                let change = lines.change().await;
+                let value = cached.get_mut(change["key"].as_str().unwrap()).unwrap();
+                *value += 1;
+                assert_eq!(number(&change), *value, "{change}");
+            }
+        }
+    };
+    // Only the reader ends.
+    tokio::select! {
+        () = read => {}
+        () = write => {}
+        () = move_keys => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_collection_comes_in_parts_and_a_batch_accepts_the_fingerprint() {
+    let store = Store::clusters(&[1, 1], |_, _| {}).await;
+    store.put((0, 0), "a", "1").await;
+    store.put((0, 0), "z", "1").await;
+    let mut push = vec!["RPUSH".to_owned(), "n".to_owned()];
+    push.extend(vec!["x".repeat(4_096); 400]);
+    assert_eq!(
+        store.post((0, 0), "/v1/command", json!(push)).await.status,
+        200
+    );
+    for at in [(0, 0), (1, 0)] {
+        if at == (1, 0) {
+            store.enable().await;
+            store.add(1).await;
+            store.move_range("default", "x", "", 1).await;
+        }
+        let first = page(&store, (0, 0), "limit=1").await;
+        let cursor = first["next_cursor"].as_str().unwrap();
+        let target = format!("/v1/range?snapshot&fingerprint&parts&cursor={cursor}");
+        let stream = store
+            .send(
+                at,
+                "GET",
+                &target,
+                &[("accept", "application/x-ndjson")],
+                b"",
+            )
+            .await;
+        let trailer: Value = serde_json::from_str(stream.text().lines().last().unwrap()).unwrap();
+        assert_eq!(trailer["count"], 3, "two parts and a string");
+        let check = json!({"ops": [{"op": "check_range", "fingerprint": trailer["fingerprint"]}]});
+        for (written, status) in [("a", 200), ("z", 412)] {
+            store.put(at, written, "2").await;
+            let reply = store.post(at, "/v1/batch", check.clone()).await;
+            assert_eq!(reply.status, status, "{}", reply.text());
+        }
+    }
 }
