@@ -2,8 +2,8 @@
 //! it got, pauses, and resumes from the token of the last change that it kept.
 //!
 //! From each shard it must get exactly the clients' writes that the shard has committed since the watch began. The
-//! versions of each key must grow in the order of delivery. A watch may fail with `version_too_old`, because nodes that
-//! restart lose their history; what it has delivered until then must have no gaps.
+//! versions of each key must grow in the order of delivery. A watch may fail with `version_too_old`, because simulated
+//! nodes keep short logs; what it has delivered until then must have no gaps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
