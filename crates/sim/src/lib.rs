@@ -28,7 +28,7 @@
 //! `invariants`, `net`, `cluster`, `builds`, `commands`, `counters`, `collections`, `hot_keys`, `queues`, `phantoms`,
 //! `leases`, `read_sets`, `locks`, `history`, `client`, `corruption`, `recovery_checks`, `progress`, `swarm`,
 //! `shards::committed`, `shards::network`, `shards::store`, `shards::requests`, `shards::maps`, `shards::accounts`,
-//! `shards::renames`, `shards::cuts`, `shards::transactions`, `shards::watches`, `shards::workload`,
+//! `shards::renames`, `shards::repeats`, `shards::cuts`, `shards::transactions`, `shards::watches`, `shards::workload`,
 //! `shards::operator`, `shards::swarm`, `pipelines::wire`, `pipelines::model`, `pipelines::generator`,
 //! `pipelines::judge`, `pipelines::clients`, `pipelines::swarm`, `runtime`, `main`.
 

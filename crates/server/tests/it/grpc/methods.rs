@@ -270,11 +270,7 @@ async fn batches_are_all_or_nothing() {
         Code::InvalidArgument,
         "invalid_argument",
     );
-    refused(
-        batch(vec![check]).await,
-        Code::InvalidArgument,
-        "invalid_argument",
-    );
+    assert_eq!(batch(vec![check]).await.unwrap().versions, [0]);
     let missing_namespace = Op {
         namespace: "nowhere".into(),
         ..put("a")
