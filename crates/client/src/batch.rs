@@ -1,15 +1,63 @@
 //! Atomic write batches.
 
-use firn_api::http::{BatchBody, BatchOp, Ttl, bytes_member};
-use firn_api::text;
+use std::time::Duration;
 
-use crate::client::{Condition, PutOptions};
+use bytes::Bytes;
+use firn_api::http::{BatchOp, EntryBody, Ttl, bytes_member};
+use firn_api::text;
+use serde::{Deserialize, Serialize};
+
+use crate::client::{Condition, Entry, PutOptions, encode, entries_of};
+use crate::error::{Error, ErrorKind, Result};
 use crate::routes::RouteKey;
 
-/// A group of writes applied atomically. Conditions are evaluated against the state before the batch.
+/// A group of operations applied atomically. Conditions are evaluated against the state before the batch, and reads
+/// see its earlier operations.
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    ops: Vec<BatchOp>,
+    ops: Vec<Op>,
+}
+
+/// An operation, with the members that [`BatchOp`] lacks.
+#[derive(Clone, Debug, Default, Serialize)]
+struct Op {
+    #[serde(flatten)]
+    base: BatchOp,
+    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
+    data_type: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    by: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fingerprint: Option<String>,
+}
+
+/// What a batch has written and read. Both lists have one item for each operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BatchResults {
+    /// The new version, for a write.
+    pub versions: Vec<Option<u64>>,
+    /// The entry, for an increment and for a get of a key that exists.
+    pub results: Vec<Option<Entry>>,
+}
+
+impl BatchResults {
+    pub(crate) fn decode(body: &[u8]) -> Result<Self> {
+        #[derive(Deserialize)]
+        struct Reply {
+            versions: Vec<Option<u64>>,
+            #[serde(default)]
+            results: Vec<Option<EntryBody>>,
+        }
+        let reply: Reply =
+            serde_json::from_slice(body).map_err(|e| Error::new(ErrorKind::Protocol, e))?;
+        let mut results = entries_of(reply.results)?;
+        results.resize(reply.versions.len(), None);
+        Ok(Self {
+            versions: reply.versions,
+            results,
+        })
+    }
 }
 
 impl Batch {
@@ -56,6 +104,53 @@ impl Batch {
         self.with(conditional(op, options.condition))
     }
 
+    /// Writes a JSON document, given as its text. Takes `options` like [`Batch::put_with`].
+    #[must_use]
+    pub fn put_json(
+        self,
+        key: impl AsRef<[u8]>,
+        json: impl AsRef<[u8]>,
+        options: &PutOptions,
+    ) -> Self {
+        let mut batch = self.put_with(key, json, options);
+        if let Some(op) = batch.ops.last_mut() {
+            op.data_type = Some("json");
+        }
+        batch
+    }
+
+    /// Reads a key. [`Client::batch_results`](crate::Client::batch_results) returns its entry.
+    #[must_use]
+    pub fn get(self, key: impl AsRef<[u8]>) -> Self {
+        self.with(keyed("get", key))
+    }
+
+    /// Adds to a decimal 64-bit integer, and keeps its TTL. A missing key counts as 0.
+    #[must_use]
+    pub fn increment(mut self, key: impl AsRef<[u8]>, by: i64) -> Self {
+        self.ops.push(Op {
+            base: keyed("increment", key),
+            by: Some(by),
+            ..Op::default()
+        });
+        self
+    }
+
+    /// Sets the time to live of a key, which must exist.
+    #[must_use]
+    pub fn expire(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
+        self.with(BatchOp {
+            ttl: Some(Ttl::Text(firn_api::duration::print(ttl))),
+            ..keyed("expire", key)
+        })
+    }
+
+    /// Removes the time to live of a key, which must exist.
+    #[must_use]
+    pub fn persist(self, key: impl AsRef<[u8]>) -> Self {
+        self.with(keyed("persist", key))
+    }
+
     /// Deletes a key.
     #[must_use]
     pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
@@ -83,7 +178,19 @@ impl Batch {
         })
     }
 
-    /// Deletes every key with a prefix.
+    /// Deletes every key from `first` to `last`, both inclusive.
+    #[must_use]
+    pub fn delete_range_inclusive(self, first: impl AsRef<[u8]>, last: impl AsRef<[u8]>) -> Self {
+        self.delete_range(first, [last.as_ref(), &[0]].concat())
+    }
+
+    /// Deletes every key of the namespace.
+    #[must_use]
+    pub fn delete_all(self) -> Self {
+        self.delete_prefix("")
+    }
+
+    /// Deletes every key with a prefix. An empty prefix matches every key.
     #[must_use]
     pub fn delete_prefix(self, prefix: impl AsRef<[u8]>) -> Self {
         let (prefix, prefix_b64) = split(prefix.as_ref());
@@ -101,29 +208,49 @@ impl Batch {
         self.with(conditional(keyed("check", key), Some(condition)))
     }
 
-    /// Moves the most recently added operation from the client's namespace to the namespace `name`.
+    /// Requires that a range is unchanged since it was read with [`Scan::fingerprints`](crate::Scan::fingerprints).
     #[must_use]
-    pub fn in_namespace(mut self, name: &str) -> Self {
-        if let Some(op) = self.ops.last_mut() {
-            op.ns = Some(name.into());
-        }
-        self
-    }
-
-    fn with(mut self, op: BatchOp) -> Self {
+    pub fn check_range(mut self, fingerprint: impl Into<String>) -> Self {
+        let mut op = Op::default();
+        op.base.op = "check_range".into();
+        op.fingerprint = Some(fingerprint.into());
         self.ops.push(op);
         self
     }
 
-    pub(crate) fn has_conditions(&self) -> bool {
-        self.ops
-            .iter()
-            .any(|op| op.if_absent || op.if_exists || op.if_version.is_some())
+    /// Moves the most recently added operation from the client's namespace to the namespace `name`.
+    #[must_use]
+    pub fn in_namespace(mut self, name: &str) -> Self {
+        if let Some(op) = self.ops.last_mut() {
+            op.base.ns = Some(name.into());
+        }
+        self
+    }
+
+    fn with(mut self, base: BatchOp) -> Self {
+        self.ops.push(Op {
+            base,
+            ..Op::default()
+        });
+        self
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        let is_read = |op: &Op| matches!(op.base.op.as_str(), "get" | "check" | "check_range");
+        self.ops.iter().all(is_read)
+    }
+
+    /// Whether neither the effect nor the reply depends on the state before the batch.
+    pub(crate) fn only_overwrites(&self) -> bool {
+        self.ops.iter().all(|Op { base, .. }| {
+            let has_condition = base.if_absent || base.if_exists || base.if_version.is_some();
+            !has_condition && matches!(base.op.as_str(), "put" | "delete" | "delete_range")
+        })
     }
 
     /// The first key of the first operation, for a client of `namespace`.
     pub(crate) fn route(&self, namespace: &str) -> Option<RouteKey> {
-        let op = self.ops.first()?;
+        let op = &self.ops.first()?.base;
         let forms = [
             (&op.key, &op.key_b64),
             (&op.start, &op.start_b64),
@@ -134,8 +261,12 @@ impl Batch {
         Some(RouteKey::new(op.ns.as_deref().unwrap_or(namespace), &key))
     }
 
-    pub(crate) fn into_body(self) -> BatchBody {
-        BatchBody { ops: self.ops }
+    pub(crate) fn encode(&self) -> Result<Bytes> {
+        #[derive(Serialize)]
+        struct Body<'a> {
+            ops: &'a [Op],
+        }
+        encode(&Body { ops: &self.ops })
     }
 }
 

@@ -1,5 +1,7 @@
 //! Blocking wrapper around the asynchronous client. Do not use it inside an async runtime.
 
+mod transaction;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +15,11 @@ use firn_api::shards::{Balancer, MoveJob, ShardCheck, ShardStatus, ShardSummary}
 use firn_api::status::StatusReply;
 use tokio::runtime::Runtime;
 
-use crate::batch::Batch;
+use crate::batch::{Batch, BatchResults};
+pub use crate::blocking::transaction::{Lock, Transaction};
 use crate::client::{self, Builder, DeleteOptions, Durability, Entry, PutOptions, Written};
 use crate::error::{Error, ErrorKind, Result};
+use crate::range::Snapshot;
 use crate::scan::{self, ScanEntry, ScanOptions};
 use crate::watch::{self, TypedEvent, WatchEvent, WatchOptions};
 
@@ -241,6 +245,39 @@ impl Client {
         /// # Ok(()) });
         /// ```
         batch_with(batch: Batch, durability: Option<Durability>) -> BatchReply;
+        /// Runs a batch, and returns the results of its reads and increments.
+        ///
+        /// ```
+        /// # use firn_client::Batch;
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// let done = client.batch_results(Batch::new().increment("visits", 2), None)?;
+        /// assert_eq!(done.results[0].as_ref().unwrap().value, "2");
+        /// # Ok(()) });
+        /// ```
+        batch_results(batch: Batch, durability: Option<Durability>) -> BatchResults;
+        #[doc(hidden)]
+        batch_json(body: Vec<u8>, durability: Option<Durability>) -> Bytes;
+        /// Reads one snapshot of a range into memory.
+        ///
+        /// ```
+        /// # use firn_client::ScanOptions;
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.put("user/1", "Ada")?;
+        /// let users = client.read_range(ScanOptions::prefix("user/"))?;
+        /// assert_eq!(users.entries[0].value, "Ada");
+        /// # Ok(()) });
+        /// ```
+        read_range(options: ScanOptions) -> Snapshot;
+        /// Counts the keys of a range.
+        ///
+        /// ```
+        /// # use firn_client::ScanOptions;
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.put("user/1", "Ada")?;
+        /// assert_eq!(client.count(ScanOptions::prefix("user/"))?, 1);
+        /// # Ok(()) });
+        /// ```
+        count(options: ScanOptions) -> u64;
         /// Lists namespaces.
         ///
         /// ```
@@ -631,6 +668,40 @@ impl Client {
         }
     }
 
+    /// Iterates over one snapshot of a range, like [`client::Client::range`].
+    ///
+    /// ```
+    /// # use firn_client::ScanOptions;
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// client.put("b", "1")?;
+    /// let mut range = client.range(ScanOptions::range_inclusive("a", "b"));
+    /// assert_eq!(range.next().unwrap()?.key, "b");
+    /// # Ok(()) });
+    /// ```
+    pub fn range(&self, options: ScanOptions) -> Scan {
+        Scan {
+            inner: self.inner.range(options),
+            runtime: Arc::clone(&self.runtime),
+        }
+    }
+
+    /// Delivers exactly the changes after a snapshot.
+    ///
+    /// ```
+    /// # use firn_client::ScanOptions;
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// let users = client.read_range(ScanOptions::prefix("user/"))?;
+    /// let written = client.put("user/1", "Ada")?;
+    /// assert_eq!(client.watch_after(&users).next().unwrap()?.version, written.version);
+    /// # Ok(()) });
+    /// ```
+    pub fn watch_after(&self, snapshot: &Snapshot) -> Watch {
+        Watch {
+            inner: self.inner.watch_after(snapshot),
+            runtime: Arc::clone(&self.runtime),
+        }
+    }
+
     /// Subscribes to the changefeed.
     ///
     /// ```
@@ -743,6 +814,25 @@ impl Scan {
     #[must_use]
     pub fn one_instant(self) -> Self {
         self.snapshot()
+    }
+
+    /// Collects fingerprints, like [`scan::Scan::with_fingerprints`].
+    #[must_use]
+    pub fn with_fingerprints(self) -> Self {
+        Self {
+            inner: self.inner.with_fingerprints(),
+            ..self
+        }
+    }
+
+    /// Returns the fingerprints of the pages that were read, like [`scan::Scan::fingerprints`].
+    pub fn fingerprints(&self) -> &[String] {
+        self.inner.fingerprints()
+    }
+
+    /// Returns the token at which a watch continues, like [`scan::Scan::watch_token`].
+    pub fn watch_token(&self) -> Option<&str> {
+        self.inner.watch_token()
     }
 
     /// Returns the data type of the last entry, like [`scan::Scan::kind`].

@@ -5,20 +5,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::http::{
-    CommandArg, CommandBody, KV_DURABILITY, KV_EXPIRES_AT, KV_VERSION, KeyRef, MgetBody, MgetReply,
-    NamespaceBody, NamespacesReply, bytes_member,
+    CommandArg, CommandBody, EntryBody, KV_DURABILITY, KV_EXPIRES_AT, KV_VERSION, KeyRef, MgetBody,
+    MgetReply, NamespaceBody, NamespacesReply, bytes_member,
 };
 use firn_api::{duration, text};
 use http::Method;
 use http::header::{ETAG, HeaderMap};
 use serde::de::DeserializeOwned;
 
-use crate::batch::Batch;
+use crate::batch::{Batch, BatchResults};
 use crate::error::{Error, ErrorKind, Result};
 use crate::routes::{RouteKey, key_of_command};
 use crate::scan::{Scan, ScanOptions};
 use crate::tls::Pem;
-use crate::transport::{ApiRequest, ApiResponse, Credentials, Transport};
+use crate::transport::{ApiRequest, ApiResponse, Credentials, RetrySettings, Transport};
 use crate::watch::{Watch, WatchOptions};
 
 /// A value with its version.
@@ -142,9 +142,7 @@ pub struct Written {
 #[derive(Clone, Debug)]
 pub struct Builder {
     address: String,
-    timeout: Duration,
-    retries: u32,
-    retry_writes: bool,
+    settings: RetrySettings,
     pem: Pem,
     credentials: Option<Credentials>,
     routes_directly: bool,
@@ -153,27 +151,34 @@ pub struct Builder {
 impl Builder {
     /// Sets the timeout of each call, including retries. Default: 30 s.
     #[must_use]
-    pub fn deadline(self, deadline: Duration) -> Self {
-        Self {
-            timeout: deadline,
-            ..self
-        }
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.settings.deadline = deadline;
+        self
     }
 
-    /// Sets the maximum number of retries of a call that is safe to retry. Default: 4.
+    /// Sets the maximum number of retries of a call that is safe to retry. Each of them may use all addresses.
+    ///
+    /// Default: 4. But a client with several addresses goes on until the deadline, if any of them accepts connections.
     #[must_use]
-    pub fn retries(self, retries: u32) -> Self {
-        Self { retries, ..self }
+    pub fn retries(mut self, retries: u32) -> Self {
+        self.settings.retries = Some(retries);
+        self
     }
 
-    /// Sets whether unconditional writes are also retried when their outcome is unknown, for example after a broken
-    /// connection. A write may then be applied twice and overwrite another client's write in between. Default: `false`.
+    /// Sets whether each write has an idempotency key, so that it can be retried when its outcome is unknown. The
+    /// server stores a small result for each key, which a bulk load may want to save. Default: `true`.
     #[must_use]
-    pub fn repeat_writes(self, repeat_writes: bool) -> Self {
-        Self {
-            retry_writes: repeat_writes,
-            ..self
-        }
+    pub fn idempotency_keys(mut self, idempotency_keys: bool) -> Self {
+        self.settings.idempotency_keys = idempotency_keys;
+        self
+    }
+
+    /// Sets whether unconditional writes without an idempotency key are also retried when their outcome is unknown. A
+    /// write may then be applied twice and overwrite another client's write in between. Default: `false`.
+    #[must_use]
+    pub fn repeat_writes(mut self, repeat_writes: bool) -> Self {
+        self.settings.repeat_writes = repeat_writes;
+        self
     }
 
     /// Trusts only these CA certificates (PEM) for `https://` servers. Default: the system's trust store.
@@ -235,9 +240,7 @@ impl Builder {
         let transport = Transport::new(
             &self.address,
             &self.pem,
-            self.timeout,
-            self.retries,
-            self.retry_writes,
+            self.settings,
             self.credentials,
             self.routes_directly,
         )?;
@@ -248,7 +251,7 @@ impl Builder {
     }
 }
 
-/// A client of one namespace of one server. Cheap to clone; clones share connections.
+/// A client of one namespace of one store. Cheap to clone; clones share connections.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) transport: Transport,
@@ -257,7 +260,7 @@ pub struct Client {
 
 impl Client {
     /// Creates a client for the default namespace at `host:port`, `http://host:port` or `https://host:port`. The first
-    /// request opens the connection.
+    /// request opens the connection. To fail over, list several nodes of one store, separated by commas.
     ///
     /// ```
     /// # use firn_client::Client;
@@ -289,9 +292,12 @@ impl Client {
     pub fn builder(address: &str) -> Builder {
         Builder {
             address: address.into(),
-            timeout: Duration::from_secs(30),
-            retries: 4,
-            retry_writes: false,
+            settings: RetrySettings {
+                deadline: Duration::from_secs(30),
+                retries: None,
+                repeat_writes: false,
+                idempotency_keys: true,
+            },
             pem: Pem::default(),
             credentials: None,
             routes_directly: true,
@@ -326,10 +332,9 @@ impl Client {
     /// ```
     #[must_use]
     pub fn deadline(&self, deadline: Duration) -> Self {
-        Self {
-            transport: self.transport.with_deadline(deadline),
-            namespace: self.namespace.clone(),
-        }
+        let mut client = self.clone();
+        client.transport.settings.deadline = deadline;
+        client
     }
 
     /// Reads a key. Returns `None` if the key does not exist.
@@ -379,23 +384,7 @@ impl Client {
         (call.idempotent, call.route) = (true, route);
         call.body = encode(&MgetBody { keys })?;
         let reply: MgetReply = self.json(call).await?;
-        let read = |body: firn_api::http::EntryBody| -> Result<Entry> {
-            let value = bytes_member("value", body.value.as_deref(), body.value_b64.as_deref());
-            let value = value
-                .map_err(|e| Error::new(ErrorKind::Protocol, e))?
-                .unwrap_or_default();
-            let version = body.version.unwrap_or_default();
-            Ok(Entry {
-                value: value.into(),
-                version,
-                expires_at_ms: body.expires_at_ms,
-            })
-        };
-        reply
-            .entries
-            .into_iter()
-            .map(|body| body.map(read).transpose())
-            .collect()
+        entries_of(reply.entries)
     }
 
     /// Runs a Redis data command, for example on a hash or a list. Returns the JSON reply of `POST /v1/command`:
@@ -415,8 +404,9 @@ impl Client {
         let words = words
             .iter()
             .map(|word| CommandArg::from_bytes(word.as_ref()));
-        let mut call = ApiRequest::new(Method::POST, self.target("command"));
+        let mut call = ApiRequest::write(Method::POST, self.target("command"));
         call.route = route;
+        call.may_have_large_reply = true;
         call.body = encode(&CommandBody::One(words.collect()))?;
         let mut reply: serde_json::Value = self.json(call).await?;
         Ok(reply["reply"].take())
@@ -472,7 +462,7 @@ impl Client {
             "durability",
             options.durability.map(|d| d.name().to_owned()),
         );
-        let mut call = ApiRequest::new(Method::PUT, query.append_to(target));
+        let mut call = ApiRequest::write(Method::PUT, query.append_to(target));
         call.unconditional_write = options.condition.is_none();
         call.headers.extend(options.condition.map(condition_header));
         (call.body, call.route) = (value, self.route(key));
@@ -523,7 +513,7 @@ impl Client {
             "durability",
             options.durability.map(|d| d.name().to_owned()),
         );
-        let mut call = ApiRequest::new(Method::DELETE, query.append_to(target));
+        let mut call = ApiRequest::write(Method::DELETE, query.append_to(target));
         call.route = self.route(key);
         call.unconditional_write = options.condition.is_none();
         call.headers.extend(options.condition.map(condition_header));
@@ -601,13 +591,56 @@ impl Client {
         batch: Batch,
         durability: Option<Durability>,
     ) -> Result<firn_api::http::BatchReply> {
+        self.json(self.request_of(batch, durability)?).await
+    }
+
+    /// Runs a batch atomically, and returns the results of its reads and increments.
+    ///
+    /// ```
+    /// # use firn_client::Batch;
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let done = client.batch_results(Batch::new().increment("visits", 2).get("none"), None).await?;
+    /// assert_eq!(done.results[0].as_ref().unwrap().value, "2");
+    /// assert!(done.results[1].is_none());
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like [`Client::put`].
+    pub async fn batch_results(
+        &self,
+        batch: Batch,
+        durability: Option<Durability>,
+    ) -> Result<BatchResults> {
+        let response = self
+            .transport
+            .call(self.request_of(batch, durability)?)
+            .await?;
+        BatchResults::decode(&response.body)
+    }
+
+    /// For `firn batch`: sends the body of `POST /v1/batch` unchanged, and returns that of the reply.
+    #[doc(hidden)]
+    pub async fn batch_json(&self, body: Vec<u8>, durability: Option<Durability>) -> Result<Bytes> {
+        let call = self.batch_request(body.into(), durability);
+        Ok(self.transport.call(call).await?.body)
+    }
+
+    fn batch_request(&self, body: Bytes, durability: Option<Durability>) -> ApiRequest {
         let mut query = Query::default();
         query.add("durability", durability.map(|d| d.name().to_owned()));
-        let mut call = ApiRequest::new(Method::POST, query.append_to(self.target("batch")));
-        call.unconditional_write = !batch.has_conditions();
+        let mut call = ApiRequest::write(Method::POST, query.append_to(self.target("batch")));
+        call.body = body;
+        call
+    }
+
+    fn request_of(&self, batch: Batch, durability: Option<Durability>) -> Result<ApiRequest> {
+        let mut call = self.batch_request(batch.encode()?, durability);
+        call.idempotent = batch.is_read_only();
+        call.takes_idempotency_key = !call.idempotent;
+        call.unconditional_write = batch.only_overwrites();
         call.route = self.transport.route(|| batch.route(&self.namespace));
-        call.body = encode(&batch.into_body())?;
-        self.json(call).await
+        Ok(call)
     }
 
     async fn batch_of_one(&self, batch: Batch, durability: Option<Durability>) -> Result<Written> {
@@ -626,7 +659,8 @@ impl Client {
         }
     }
 
-    /// Scans a range. Nothing is sent until the first [`Scan::next`].
+    /// Scans a range, each page from a new snapshot. Nothing is sent until the first [`Scan::next`]. For one snapshot,
+    /// use [`Client::range`].
     ///
     /// ```
     /// # use firn_client::ScanOptions;
@@ -797,6 +831,23 @@ fn entry(answer: ApiResponse) -> Result<Entry> {
         version,
         expires_at_ms,
     })
+}
+
+/// Decodes the entries of a multi-get, or the results of a batch.
+pub(crate) fn entries_of(bodies: Vec<Option<EntryBody>>) -> Result<Vec<Option<Entry>>> {
+    let read = |body: EntryBody| -> Result<Entry> {
+        let value = bytes_member("value", body.value.as_deref(), body.value_b64.as_deref());
+        let value = value.map_err(|e| Error::new(ErrorKind::Protocol, e))?;
+        Ok(Entry {
+            value: value.unwrap_or_default().into(),
+            version: body.version.unwrap_or_default(),
+            expires_at_ms: body.expires_at_ms,
+        })
+    };
+    bodies
+        .into_iter()
+        .map(|body| body.map(read).transpose())
+        .collect()
 }
 
 fn durability_of(name: &str) -> Option<Durability> {

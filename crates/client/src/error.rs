@@ -36,6 +36,10 @@ pub enum ErrorKind {
     Protocol,
     /// The address or an argument is not valid. Nothing was sent.
     Usage,
+    /// Another holder has the lock.
+    LockBusy,
+    /// The lock has expired, and another holder may have taken it.
+    LockLost,
 }
 
 impl Error {
@@ -78,6 +82,7 @@ impl Error {
                 _ => 3,
             },
             ErrorKind::Usage | ErrorKind::Tls => 2,
+            ErrorKind::LockBusy | ErrorKind::LockLost => 1,
             _ => 3,
         }
     }
@@ -95,7 +100,7 @@ impl fmt::Display for Error {
             ErrorKind::Deadline => write!(f, "request timed out: {detail}"),
             ErrorKind::Unknown => write!(f, "connection lost before the response: {detail}"),
             ErrorKind::Protocol => write!(f, "invalid response: {detail}"),
-            ErrorKind::Usage => f.write_str(detail),
+            ErrorKind::Usage | ErrorKind::LockBusy | ErrorKind::LockLost => f.write_str(detail),
         }
     }
 }
@@ -116,7 +121,8 @@ impl From<Error> for io::Error {
             ErrorKind::Unknown => io::ErrorKind::ConnectionAborted,
             ErrorKind::Protocol => io::ErrorKind::InvalidData,
             ErrorKind::Usage => io::ErrorKind::InvalidInput,
-            ErrorKind::Api(_) | ErrorKind::Tls => io::ErrorKind::Other,
+            ErrorKind::LockBusy => io::ErrorKind::ResourceBusy,
+            ErrorKind::Api(_) | ErrorKind::Tls | ErrorKind::LockLost => io::ErrorKind::Other,
         };
         Self::new(kind, error)
     }

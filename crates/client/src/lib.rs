@@ -1,4 +1,4 @@
-//! HTTP client for FirnDB, with connection pooling, a timeout on every call, and safe retries.
+//! HTTP client for FirnDB, with failover, writes that are applied once, transactions, watches and locks.
 //!
 //! ```
 //! # let example = firn_testkit::example::server();
@@ -17,10 +17,13 @@
 //! **TLS.** Use `https://host:port` for a server with certificates. The client trusts the system's CAs, or those passed
 //! to [`Builder::ca`].
 //!
-//! **Retries.** A request is retried with backoff, within its timeout, if connecting failed or the server reported that
-//! it did not execute the request (503 with `Retry-After`). After a broken connection, reads are retried but writes are
-//! not: their outcome is unknown, which the error reports as [`ErrorKind::Unknown`]. Make writes conditional to retry
-//! them safely, or use [`Builder::repeat_writes`] to accept that an unconditional write may be applied twice.
+//! **Failover.** Give the client several nodes, as in `"db1:8080,db2:8080,db3:8080"`. It uses one until that is
+//! unreachable, silent, stopping or without a quorum, and then the next.
+//!
+//! **Retries.** A request is retried with backoff, within its timeout. Each write of data has an idempotency key, so it
+//! is applied once however often it is sent. If no attempt gets its result, the outcome is unknown, and the error is
+//! [`ErrorKind::Unknown`], [`ErrorKind::Deadline`] or the server's `outcome_unknown` or `deadline_exceeded`. A store
+//! that has no idempotency keys yet gets each write without one, and then never twice.
 //!
 //! **Shards.** The client of a sharded store caches which shard owns which keys, and sends each request straight to the
 //! leader of that shard. It uses the given address whenever that fails. See [`Builder::direct_routing`].
@@ -30,6 +33,8 @@
 //! | [`client`] | the asynchronous client and its requests |
 //! | [`batch`] | atomic write batches |
 //! | [`scan`] | range scans, paginated or from one snapshot |
+//! | `range` | whole ranges from one snapshot, and the watches that continue them |
+//! | `transaction`, `lock` | [`Client::transact`] and [`Client::lock`] |
 //! | [`watch`] | the changefeed, with automatic reconnection |
 //! | `management` | the client's requests that administer a server or a cluster |
 //! | `shards` | the client's requests that administer a sharded store |
@@ -39,29 +44,37 @@
 //! | [`blocking`] | the blocking client |
 //! | `lines` | splits a streaming response into lines |
 //! | `routes` | the cache of a sharded store's map |
-//! | `transport` | connection pool, timeouts and retries |
+//! | `transport` | connection pool, timeouts, failover and retries |
+//! | `backoff` | waits between attempts, and random identifiers |
 #![deny(missing_docs)]
 
+mod backoff;
 pub mod batch;
 pub mod blocking;
 pub mod client;
 pub mod error;
 mod lines;
+mod lock;
 mod management;
+mod range;
 mod routes;
 pub mod scan;
 mod shards;
 pub mod stream;
 mod tls;
+mod transaction;
 mod transport;
 pub mod watch;
 
-pub use crate::batch::Batch;
+pub use crate::batch::{Batch, BatchResults};
 pub use crate::client::{
     Builder, Client, Condition, DeleteOptions, Durability, Entry, PutOptions, Written,
 };
 pub use crate::error::{Error, ErrorKind};
+pub use crate::lock::Lock;
+pub use crate::range::Snapshot;
 pub use crate::scan::{Scan, ScanEntry, ScanOptions};
+pub use crate::transaction::Transaction;
 pub use crate::watch::{Change, TypedEvent, Watch, WatchEvent, WatchOptions};
 /// Error codes, and the bodies of requests and replies.
 pub use firn_api as api;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::transport::chain;
@@ -19,6 +20,8 @@ pub(crate) struct Lines {
     buf: BytesMut,
     /// Bytes of `buf` already searched for a newline.
     searched: usize,
+    /// When the wait for the next data began. It outlasts a cancelled call, so that polling does not hide silence.
+    waiting_since: Option<Instant>,
 }
 
 impl Lines {
@@ -27,6 +30,7 @@ impl Lines {
             body,
             buf: BytesMut::new(),
             searched: 0,
+            waiting_since: None,
         }
     }
 
@@ -42,7 +46,14 @@ impl Lines {
                     return Ok(Some(line));
                 }
             }
-            let frame = match tokio::time::timeout(idle_timeout, self.body.frame()).await {
+            let waited = self
+                .waiting_since
+                .get_or_insert_with(Instant::now)
+                .elapsed();
+            let outcome =
+                tokio::time::timeout(idle_timeout.saturating_sub(waited), self.body.frame()).await;
+            self.waiting_since = None;
+            let frame = match outcome {
                 Err(_) => {
                     let detail = "no data or heartbeat from the server";
                     return Err(Error::new(ErrorKind::Unknown, detail));

@@ -261,11 +261,9 @@ impl Client {
     /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
     pub async fn copied(&self, copy: &str, file: &str, offset: u64, bytes: u64) -> Result<Bytes> {
         let path = format!("/v1/admin/copies/{copy}/{file}?offset={offset}&bytes={bytes}");
-        let reply = self
-            .transport
-            .call(ApiRequest::new(Method::GET, path))
-            .await?;
-        Ok(reply.body)
+        let mut call = ApiRequest::new(Method::GET, path);
+        call.stays_on_node = true;
+        Ok(self.transport.call(call).await?.body)
     }
 
     /// Deletes a temporary checkpoint. The server also deletes it after ten minutes without a request.
@@ -282,7 +280,8 @@ impl Client {
     /// The checkpoint no longer exists. Otherwise fails like [`Client::get`].
     pub async fn forget_copy(&self, copy: &str) -> Result<()> {
         let path = format!("/v1/admin/copies/{copy}");
-        let call = ApiRequest::new(Method::DELETE, path);
+        let mut call = ApiRequest::new(Method::DELETE, path);
+        call.stays_on_node = true;
         self.transport.call(call).await.map(drop)
     }
 

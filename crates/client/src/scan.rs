@@ -1,19 +1,24 @@
 //! Range scans, paginated or streamed.
 //!
-//! In a paginated scan each page comes from its own snapshot and can be requested again after a broken connection. A
-//! streamed scan ([`Scan::snapshot`]) reads the whole range from one snapshot and cannot resume after a broken
-//! connection.
+//! | Scan | Snapshot | After a broken connection |
+//! |---|---|---|
+//! | [`Client::range`] | one, which a node holds | continues through any node, or fails with `snapshot_expired` |
+//! | [`Client::scan`] | one for each page | continues through any node |
+//! | [`Scan::snapshot`] | one, streamed in one response | fails |
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{EntryBody, KV_CURSOR, NDJSON, PageBody, StreamEnd, WatchLine, bytes_member};
+use firn_api::http::{EntryBody, KV_CURSOR, NDJSON, StreamEnd, WatchLine, bytes_member};
+use firn_api::text::percent_encode;
 use http::Method;
+use serde::Deserialize;
+use tokio::runtime::Handle;
 
 use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
 use crate::lines::Lines;
 use crate::routes::RouteKey;
-use crate::transport::ApiRequest;
+use crate::transport::{ApiRequest, Transport};
 
 /// Options of a scan. The default scans all keys in ascending order.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +47,13 @@ impl ScanOptions {
             end: Some(end.into()),
             ..Self::default()
         }
+    }
+
+    /// Every key from `first` to `last`, both inclusive.
+    pub fn range_inclusive(first: impl Into<Vec<u8>>, last: impl Into<Vec<u8>>) -> Self {
+        let mut end = last.into();
+        end.push(0);
+        Self::range(first, end)
     }
 
     /// Every key with a prefix.
@@ -84,7 +96,40 @@ pub struct ScanEntry {
     pub expires_at_ms: Option<u64>,
 }
 
-/// A scan in progress. Each page comes from a newer snapshot, unless [`Scan::snapshot`] is used.
+/// The reply to a request for a page or a count.
+#[derive(Deserialize)]
+struct Page {
+    entries: Vec<EntryBody>,
+    count: u64,
+    next_cursor: Option<String>,
+    snapshot: Option<String>,
+    watch_token: Option<String>,
+    fingerprint: Option<String>,
+}
+
+/// A snapshot that a node holds for further pages. Dropping this frees it in the background. If that fails, it expires.
+#[derive(Debug)]
+struct HeldSnapshot {
+    /// `None` once the node has freed it by itself.
+    id: Option<String>,
+    transport: Transport,
+    runtime: Handle,
+}
+
+impl Drop for HeldSnapshot {
+    fn drop(&mut self) {
+        let Some(id) = &self.id else {
+            return;
+        };
+        let target = format!("/v1/snapshots/{}", percent_encode(id.as_bytes(), false));
+        let call = ApiRequest::new(Method::DELETE, target);
+        let transport = self.transport.clone();
+        self.runtime
+            .spawn(async move { drop(transport.call(call).await) });
+    }
+}
+
+/// A scan in progress. [The module](self) says which kinds read one snapshot.
 #[derive(Debug)]
 pub struct Scan {
     client: Client,
@@ -101,6 +146,12 @@ pub struct Scan {
     kind: Option<String>,
     /// The last key of the previous page. Its owner probably has the next page.
     last_key: Option<Vec<u8>>,
+    /// Whether all pages come from one snapshot.
+    holds_snapshot: bool,
+    held: Option<HeldSnapshot>,
+    watch_token: Option<String>,
+    /// One for each page. `None` unless they were requested.
+    fingerprints: Option<Vec<String>>,
 }
 
 impl Scan {
@@ -119,7 +170,53 @@ impl Scan {
             done: left == Some(0),
             kind: None,
             last_key: None,
+            holds_snapshot: false,
+            held: None,
+            watch_token: None,
+            fingerprints: None,
         }
+    }
+
+    pub(crate) fn holding_snapshot(self) -> Self {
+        Self {
+            holds_snapshot: true,
+            ..self
+        }
+    }
+
+    /// Collects [`Scan::fingerprints`]. Call this before reading the first entry.
+    #[must_use]
+    pub fn with_fingerprints(self) -> Self {
+        Self {
+            fingerprints: Some(Vec::new()),
+            ..self
+        }
+    }
+
+    /// Returns fingerprints for [`Batch::check_range`](crate::Batch::check_range), which together cover the pages that
+    /// were read. Empty without [`Scan::with_fingerprints`].
+    pub fn fingerprints(&self) -> &[String] {
+        self.fingerprints.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the token at which a watch of the same keys [continues](crate::Watch::resume) this snapshot. Only a
+    /// [`Client::range`] has one, after the first call of [`Scan::next`].
+    pub fn watch_token(&self) -> Option<&str> {
+        self.watch_token.as_deref()
+    }
+
+    /// Counts the entries on the server.
+    pub(crate) async fn count(self) -> Result<u64> {
+        if self.done {
+            return Ok(0);
+        }
+        let mut query = self.query();
+        query.add("limit", self.left.map(|left| left.to_string()));
+        query.add("count_only", Some("true".into()));
+        let mut call = ApiRequest::new(Method::GET, query.append_to(self.client.target("range")));
+        call.route = self.route();
+        let page: Page = self.client.json(call).await?;
+        Ok(page.count)
     }
 
     /// Reads the whole range from one snapshot. An error then ends the scan, because resuming would need a newer
@@ -162,7 +259,8 @@ impl Scan {
     /// The server returned an error or could not be reached. The call can be retried, except in a [`Scan::snapshot`]
     /// scan that has started.
     pub async fn next(&mut self) -> Result<Option<ScanEntry>> {
-        if self.snapshot {
+        // Only pages have the token and the fingerprints.
+        if self.snapshot && !self.holds_snapshot && self.fingerprints.is_none() {
             return self.next_of_stream().await;
         }
         loop {
@@ -184,7 +282,7 @@ impl Scan {
         let mut call = ApiRequest::new(Method::GET, query.append_to(self.client.target("range")));
         call.headers.push(("accept", NDJSON.into()));
         call.route = self.route();
-        let body = self.client.transport().open_with_retries(&call).await?;
+        let body = self.client.transport().open_with_retries(call).await?;
         Ok(Lines::new(body))
     }
 
@@ -201,7 +299,7 @@ impl Scan {
                 opened => opened?,
             });
         }
-        let idle_timeout = self.client.transport().idle_timeout();
+        let idle_timeout = self.client.transport().settings.deadline;
         let Some(stream) = &mut self.stream else {
             return Ok(None);
         };
@@ -274,13 +372,35 @@ impl Scan {
             (page, None) => page,
         };
         query.add("limit", limit.map(|limit| limit.to_string()));
+        query.add(
+            "snapshot",
+            (self.holds_snapshot || self.snapshot).then(|| "true".into()),
+        );
+        query.add(
+            "fingerprint",
+            self.fingerprints.is_some().then(|| "true".into()),
+        );
         let mut call = ApiRequest::new(Method::GET, query.append_to(self.client.target("range")));
         if let Some(cursor) = &self.cursor {
             // Send the cursor in a header: it contains a key, which may be too long for a URL.
             call.headers.push((KV_CURSOR, cursor.clone()));
         }
         call.route = self.route();
-        let page: PageBody = self.client.json(call).await?;
+        let page: Page = self.client.json(call).await?;
+        if let Some(fingerprints) = &mut self.fingerprints {
+            let missing = || Error::new(ErrorKind::Protocol, "the page has no fingerprint");
+            fingerprints.push(page.fingerprint.ok_or_else(missing)?);
+        }
+        self.watch_token = page.watch_token;
+        if let Some(held) = &mut self.held {
+            held.id = page.snapshot;
+        } else if page.snapshot.is_some() {
+            self.held = Some(HeldSnapshot {
+                id: page.snapshot,
+                transport: self.client.transport().clone(),
+                runtime: Handle::current(),
+            });
+        }
         if let Some(EntryBody { key, key_b64, .. }) = page.entries.last() {
             let key = bytes_member("key", key.as_deref(), key_b64.as_deref());
             self.last_key = key.ok().flatten();
@@ -289,6 +409,9 @@ impl Scan {
             *left = left.saturating_sub(page.entries.len() as u64);
         }
         self.done = page.next_cursor.is_none() || self.left == Some(0);
+        if self.done {
+            self.held = None;
+        }
         self.cursor = page.next_cursor;
         self.page = page.entries.into_iter();
         Ok(())

@@ -1,9 +1,10 @@
 //! Sends HTTP requests with a timeout, and retries them where that is safe.
 
+mod addresses;
 mod direct;
+mod retry;
 
 use std::error::Error as _;
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use firn_api::http::Problem;
 use firn_api::text::base64_encode;
 use firn_connect::{Connector, Timeouts};
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, SERVER};
-use http::{Method, Response, StatusCode, Uri};
+use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as Pool;
@@ -22,7 +23,10 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::routes::{RouteKey, Routes};
 use crate::tls::{Pem, tls_failure};
+use crate::transport::addresses::Addresses;
 use crate::transport::direct::Direct;
+use crate::transport::retry::KeySupport;
+pub(crate) use crate::transport::retry::RetrySettings;
 
 type HttpPool = Pool<Connector, Full<Bytes>>;
 
@@ -55,17 +59,15 @@ impl Credentials {
     }
 }
 
-/// The connection pool for one server, with timeout and retry settings.
+/// The connection pool for one store, with timeout and retry settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Transport {
     pool: HttpPool,
-    /// `None` if all requests go to `base`.
+    /// `None` if all requests go to `addresses`.
     direct: Option<Arc<Direct>>,
-    /// `http://host:port` or `https://host:port`
-    base: String,
-    deadline: Duration,
-    retries: u32,
-    repeat_writes: bool,
+    addresses: Arc<Addresses>,
+    key_support: Arc<KeySupport>,
+    pub(crate) settings: RetrySettings,
     authorization: Option<HeaderValue>,
 }
 
@@ -81,6 +83,12 @@ pub(crate) struct ApiRequest {
     pub(crate) idempotent: bool,
     /// The request is an unconditional write: applying it twice is harmless unless another client writes in between.
     pub(crate) unconditional_write: bool,
+    /// The request is a write whose route accepts an idempotency key.
+    pub(crate) takes_idempotency_key: bool,
+    /// The write goes without a key if the server finds its reply too large to store.
+    pub(crate) may_have_large_reply: bool,
+    /// Only the node that served the previous request can serve this one.
+    pub(crate) stays_on_node: bool,
     /// In a sharded store, the owner of this key serves the request best.
     pub(crate) route: Option<RouteKey>,
 }
@@ -95,7 +103,18 @@ impl ApiRequest {
             body: Bytes::new(),
             idempotent: is_idempotent,
             unconditional_write: false,
+            takes_idempotency_key: false,
+            may_have_large_reply: false,
+            stays_on_node: false,
             route: None,
+        }
+    }
+
+    /// A write of data, which the server applies once for each idempotency key.
+    pub(crate) fn write(method: Method, target: String) -> Self {
+        Self {
+            takes_idempotency_key: true,
+            ..Self::new(method, target)
         }
     }
 }
@@ -108,48 +127,50 @@ pub(crate) struct ApiResponse {
     pub(crate) body: Bytes,
 }
 
-/// A `no_leader` error that took at least this long is not retried.
-const NO_LEADER_RETRY_LIMIT: Duration = Duration::from_secs(5);
-/// Initial backoff if the server suggests no delay. Doubles after each retry.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+/// Where one attempt of a request goes, and how long it waits.
+#[derive(Clone, Copy, Debug)]
+struct AttemptPlan {
+    /// The index of the given address.
+    address: usize,
+    /// How long that address may be silent. With `None`, only the call's deadline applies.
+    silence_limit: Option<Duration>,
+    /// Whether another attempt follows if this one gets no response.
+    may_be_repeated: bool,
+}
+
+/// The timeout for connecting to one of several given addresses, and for the TLS handshake with it.
+const FAILOVER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for connecting to a node of a sharded store, and for the TLS handshake with it.
 const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Transport {
     pub(crate) fn new(
-        base: &str,
+        list: &str,
         pem: &Pem,
-        deadline: Duration,
-        retries: u32,
-        repeat_writes: bool,
+        settings: RetrySettings,
         credentials: Option<Credentials>,
         routes_directly: bool,
     ) -> Result<Self> {
-        let uri = address(base)?;
-        let (scheme, authority) = match (uri.scheme_str(), uri.authority()) {
-            (Some(scheme @ ("http" | "https")), Some(authority)) => (scheme, authority),
-            _ => {
-                let detail = format!(
-                    "{base:?} is not an address: use host:port, http://host:port or \
-                     https://host:port"
-                );
-                return Err(Error::new(ErrorKind::Usage, detail));
-            }
+        let addresses = Addresses::parse(list)?;
+        let tls = if addresses.use_tls() {
+            Some(pem.config()?)
+        } else if pem.identity.is_some() {
+            let detail = format!("{list}: a client certificate requires https://");
+            return Err(Error::new(ErrorKind::Usage, detail));
+        } else {
+            None
         };
-        let tls = match scheme {
-            "https" => Some(pem.config()?),
-            _ if pem.identity.is_some() => {
-                let detail = format!("{base}: a client certificate requires https://");
-                return Err(Error::new(ErrorKind::Usage, detail));
-            }
-            _ => None,
-        };
+        let deadline = settings.deadline;
         // `call` applies the deadline to the handshake and to an idle connection.
-        let timeouts = Timeouts {
+        let mut timeouts = Timeouts {
             connect: deadline,
             handshake: None,
             idle: None,
         };
+        if addresses.count() > 1 {
+            timeouts.connect = FAILOVER_CONNECT_TIMEOUT.min(deadline / 4);
+            timeouts.handshake = Some(timeouts.connect);
+        }
         let mut pools = Pool::builder(TokioExecutor::new());
         pools
             .pool_timer(TokioTimer::new())
@@ -170,161 +191,37 @@ impl Transport {
                 routes: Routes::default(),
             })
         });
-        // Only `call_with_retries` knows which requests are safe to retry.
+        // Only the module `retry` knows which requests are safe to retry.
         pools.retry_canceled_requests(false);
         Ok(Self {
             pool: pools.build(Connector::new(tls, timeouts)),
             direct,
-            base: format!("{scheme}://{authority}"),
-            deadline,
-            retries,
-            repeat_writes,
+            addresses: Arc::new(addresses),
+            key_support: Arc::default(),
+            settings,
             authorization: credentials.map(Credentials::header).transpose()?,
         })
     }
 
-    /// Builds the timeout error.
-    fn timeout_error(&self) -> Error {
-        let (base, time) = (&self.base, self.deadline.as_secs_f64());
-        Error::new(
-            ErrorKind::Deadline,
-            format!("no response from {base} within {time} s"),
-        )
+    /// The number of given addresses.
+    pub(crate) fn address_count(&self) -> usize {
+        self.addresses.count()
     }
 
-    pub(crate) fn with_deadline(&self, deadline: Duration) -> Self {
-        Self {
-            deadline,
-            ..self.clone()
-        }
+    /// The index of the given address that new calls use first.
+    pub(crate) fn current_address(&self) -> usize {
+        self.addresses.current()
     }
 
-    pub(crate) async fn call(&self, call: ApiRequest) -> Result<ApiResponse> {
-        match tokio::time::timeout(self.deadline, self.call_with_retries(&call)).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(self.timeout_error()),
-        }
-    }
-
-    async fn call_with_retries(&self, call: &ApiRequest) -> Result<ApiResponse> {
-        let mut pause = INITIAL_BACKOFF;
-        // The error of an earlier attempt whose write may have been applied.
-        let mut in_doubt: Option<Error> = None;
-        for retries_left in (0..=self.retries).rev() {
-            let started_at = tokio::time::Instant::now();
-            let failed = match self.call_once(call).await {
-                Ok(answer) => return Ok(answer),
-                Err(failed) => failed,
-            };
-            let retries_left = useful_retries(retries_left, &failed, started_at);
-            let is_in_doubt = !call.idempotent && failed.is_outcome_unknown();
-            let in_doubt_error = is_in_doubt.then(|| failed.error.clone());
-            if let Err(error) = self.back_off(call, failed, retries_left, &mut pause).await {
-                // A rejection of this attempt does not prove that earlier attempts were not applied.
-                return Err(match in_doubt {
-                    Some(in_doubt_error) if !is_in_doubt => Error {
-                        detail: format!("{}; the retry failed: {error}", in_doubt_error.detail),
-                        ..in_doubt_error
-                    },
-                    _ => error,
-                });
-            }
-            in_doubt = in_doubt_error.or(in_doubt);
-        }
-        // Unreachable: the last iteration always returns.
-        Err(Error::new(ErrorKind::Usage, "no attempt was allowed"))
-    }
-
-    /// Calls [`Transport::open`], with retries where they are safe.
-    pub(crate) async fn open_with_retries(&self, call: &ApiRequest) -> Result<Incoming> {
-        let mut pause = INITIAL_BACKOFF;
-        for retries_left in (0..=self.retries).rev() {
-            let started_at = tokio::time::Instant::now();
-            let failed = match self.open(call).await {
-                Ok(body) => return Ok(body),
-                Err(failed) => failed,
-            };
-            let retries_left = useful_retries(retries_left, &failed, started_at);
-            self.back_off(call, failed, retries_left, &mut pause)
-                .await?;
-        }
-        // Unreachable: the last iteration always returns.
-        Err(Error::new(ErrorKind::Usage, "no attempt was allowed"))
-    }
-
-    /// Idle timeout of a streaming response.
-    pub(crate) fn idle_timeout(&self) -> Duration {
-        self.deadline
-    }
-
-    /// Sleeps for the backoff before a retry. Returns the attempt's error if the call is not retryable or
-    /// `retries_left` is 0.
-    async fn back_off(
-        &self,
-        call: &ApiRequest,
-        failed: AttemptError,
-        retries_left: u32,
-        pause: &mut Duration,
-    ) -> Result<()> {
-        let (should_retry, wait) = match &failed.error.kind {
-            ErrorKind::Unreachable => (true, *pause),
-            ErrorKind::Unknown => {
-                let should_retry =
-                    call.idempotent || call.unconditional_write && self.repeat_writes;
-                (should_retry, failed.retry_after.unwrap_or(*pause))
-            }
-            ErrorKind::Api(_) if failed.error.code() == Some(Code::OutcomeUnknown) => {
-                let should_retry =
-                    call.idempotent || call.unconditional_write && self.repeat_writes;
-                (should_retry, *pause)
-            }
-            // A server error with a retry delay means that nothing was written, so writes can be retried too. A
-            // poisoned log is permanent. A proxy's error has no code and gives no such guarantee.
-            ErrorKind::Api(_) if failed.error.code() != Some(Code::LogPoisoned) => {
-                let is_safe = call.idempotent || failed.error.code().is_some();
-                let should_retry = is_safe && failed.retry_after.is_some();
-                (should_retry, failed.retry_after.unwrap_or(*pause))
-            }
-            _ => (false, *pause),
-        };
-        if !should_retry || retries_left == 0 {
-            return Err(failed.error);
-        }
-        tokio::time::sleep(with_jitter(wait)).await;
-        *pause = (*pause * 2).min(Duration::from_secs(2));
-        Ok(())
-    }
-
-    /// Opens a streaming response. Returns when the headers arrive or the timeout expires. Does not retry.
-    pub(crate) async fn open(
-        &self,
-        call: &ApiRequest,
-    ) -> std::result::Result<Incoming, AttemptError> {
-        match tokio::time::timeout(self.deadline, self.send(call)).await {
-            Ok(outcome) => outcome.map(Response::into_body),
-            Err(_) => Err(self.timeout_error().into()),
-        }
-    }
-
-    async fn call_once(&self, call: &ApiRequest) -> std::result::Result<ApiResponse, AttemptError> {
-        let (parts, body) = self.send(call).await?.into_parts();
-        Ok(ApiResponse {
-            status: parts.status,
-            headers: parts.headers,
-            body: read(body).await?,
-        })
+    /// Records that an address has failed, and returns the one to use next.
+    pub(crate) fn leave_address(&self, address: usize) -> usize {
+        self.addresses.leave(address)
     }
 }
 
-/// How many of the retries that are `left` may help after a failed attempt. None does if the server has already waited
-/// for a leader.
-fn useful_retries(left: u32, failed: &AttemptError, started_at: tokio::time::Instant) -> u32 {
-    let has_waited = started_at.elapsed() >= NO_LEADER_RETRY_LIMIT;
-    if has_waited && failed.error.code() == Some(Code::NoLeader) {
-        0
-    } else {
-        left
-    }
+fn timeout_error(base: &str, waited: Duration) -> Error {
+    let detail = format!("no response from {base} within {} s", waited.as_secs_f64());
+    Error::new(ErrorKind::Deadline, detail)
 }
 
 /// Sends `call` to `base`, with the headers that `request` has already.
@@ -372,49 +269,31 @@ async fn check(reply: Response<Incoming>) -> std::result::Result<Response<Incomi
     Err(failure(&parts, &read(body).await?))
 }
 
-/// Parses a server address. Rejects credentials, paths and queries instead of silently ignoring them.
-fn address(base: &str) -> Result<Uri> {
-    let wrong = |detail: String| Error::new(ErrorKind::Usage, detail);
-    // Do not echo the address in the error: it may contain a password.
-    if base.contains('@') {
-        let detail = "the server address cannot contain credentials: use Builder::user, or --user and \
-             --password-file";
-        return Err(wrong(detail.into()));
-    }
-    // A bare port number would be parsed as a 32-bit IPv4 address.
-    if !base.is_empty() && base.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(wrong(format!(
-            "{base:?} has no host: for a local server, use 127.0.0.1:{base}"
-        )));
-    }
-    let with_scheme = if base.contains("://") {
-        base.to_owned()
-    } else {
-        format!("http://{base}")
-    };
-    let uri: Uri = with_scheme
-        .parse()
-        .map_err(|error| wrong(format!("{base:?} is not an address: {error}")))?;
-    match uri.path_and_query() {
-        Some(rest) if rest.as_str() != "/" => Err(wrong(format!(
-            "{base:?} must contain only scheme, host and port: a path prefix is not supported, \
-             even behind a proxy"
-        ))),
-        _ => Ok(uri),
-    }
-}
-
-/// Adds up to 50% random jitter to `time`, so that clients rejected together do not retry together.
-pub(crate) fn with_jitter(time: Duration) -> Duration {
-    let random = RandomState::new().build_hasher().finish();
-    time + time.mul_f64((random >> 32) as f64 / f64::from(u32::MAX) / 2.0)
-}
-
 async fn read(body: Incoming) -> std::result::Result<Bytes, AttemptError> {
     let read = body.collect().await;
     Ok(read
         .map_err(|e| AttemptError::from(Error::new(ErrorKind::Unknown, chain(&e))))?
         .to_bytes())
+}
+
+/// Like [`read`], but fails if no data arrives for `silence_limit`.
+async fn read_unless_silent(
+    mut body: Incoming,
+    silence_limit: Duration,
+) -> std::result::Result<Bytes, AttemptError> {
+    let mut bytes = Vec::new();
+    loop {
+        let Ok(frame) = tokio::time::timeout(silence_limit, body.frame()).await else {
+            return Err(Error::new(ErrorKind::Deadline, "the response stopped midway").into());
+        };
+        let Some(frame) = frame else {
+            return Ok(bytes.into());
+        };
+        let frame = frame.map_err(|e| Error::new(ErrorKind::Unknown, chain(&e)))?;
+        if let Some(data) = frame.data_ref() {
+            bytes.extend_from_slice(data);
+        }
+    }
 }
 
 /// Converts an error response into a failed attempt.

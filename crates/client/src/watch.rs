@@ -1,7 +1,7 @@
 //! Changefeed subscription with automatic reconnection.
 //!
 //! A [`Watch`] reads JSON lines from `GET /v1/watch` and tracks its position from changes and progress lines. If the
-//! connection breaks, the server stops or heartbeats cease, it reconnects and resumes at the next version, so every
+//! connection breaks, the server stops or heartbeats cease, it resumes at the next version and address, so every
 //! change is delivered exactly once and in order. It fails if the server rejects the request (for example with 410
 //! `version_too_old` after a long disconnection) or stays unreachable for [`WatchOptions::patience`].
 //!
@@ -16,17 +16,17 @@ use firn_api::http::{NDJSON, WatchLine, bytes_member};
 use http::Method;
 use serde::Deserialize;
 
+use crate::backoff::Backoff;
 use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
 use crate::lines::Lines;
-use crate::transport::{ApiRequest, AttemptError, with_jitter};
+use crate::transport::{ApiRequest, AttemptError};
 
-/// The heartbeat interval requested from the server, and the idle timeout after which the client reconnects.
+/// The heartbeat interval that the client requests if it has one address, and if it can fail over.
 const HEARTBEAT: Duration = Duration::from_secs(10);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
-/// Initial reconnection backoff. Doubles after each failure.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const FAILOVER_HEARTBEAT: Duration = Duration::from_secs(1);
+/// The client reconnects after a silence of this many intervals.
+const SILENT_HEARTBEATS: u32 = 4;
 /// The type of a put whose line names none.
 const STRING_TYPE: &str = "string";
 
@@ -171,7 +171,15 @@ pub struct Watch {
     /// Those of the last line, or the token to start from.
     sharded: ShardMembers,
     lines: Option<Lines>,
-    backoff: Duration,
+    /// Whether the connection of `lines` has sent a line.
+    has_first_line: bool,
+    /// The index of the address in use.
+    address: usize,
+    /// The number of failures since the last successful line.
+    failures: usize,
+    /// How many of those were `version_too_old`.
+    too_old_refusals: usize,
+    backoff: Backoff,
     /// Total backoff since the last successful line. Approximates how long the server has been unreachable.
     unreachable_for: Duration,
 }
@@ -187,11 +195,15 @@ impl Watch {
     pub(crate) fn new(client: Client, options: WatchOptions) -> Self {
         Self {
             next: options.from,
+            address: client.transport().current_address(),
+            failures: 0,
+            too_old_refusals: 0,
             client,
             options,
             sharded: ShardMembers::default(),
             lines: None,
-            backoff: INITIAL_BACKOFF,
+            has_first_line: false,
+            backoff: Backoff::FAILURE,
             unreachable_for: Duration::ZERO,
         }
     }
@@ -203,12 +215,15 @@ impl Watch {
         self.next
     }
 
-    /// Continues a watch of a sharded store at its [token](Watch::token), through any node. Replaces
-    /// [`WatchOptions::from`].
+    /// Continues at the [token](Watch::token) of a watch or [of a range](crate::Scan::watch_token), through any node.
+    /// Replaces [`WatchOptions::from`].
     #[must_use]
     pub fn resume(mut self, token: impl Into<String>) -> Self {
-        self.sharded.token = Some(token.into());
-        (self.next, self.lines) = (None, None);
+        let token: String = token.into();
+        // The token of a store without shards is a version.
+        self.next = token.parse().ok();
+        self.sharded.token = self.next.is_none().then_some(token);
+        self.lines = None;
         self
     }
 
@@ -278,33 +293,69 @@ impl Watch {
     /// long.
     async fn back_off(&mut self, failure: WatchFailure) -> Result<()> {
         self.lines = None;
+        let addresses = self.client.transport().address_count();
         let failed = match failure {
-            WatchFailure::Fatal(error) => return Err(error),
+            // Another node may have retained more.
+            WatchFailure::Fatal(error)
+                if error.code() == Some(Code::VersionTooOld)
+                    && self.too_old_refusals + 1 < addresses =>
+            {
+                self.too_old_refusals += 1;
+                self.address = (self.address + 1) % addresses;
+                return Ok(());
+            }
+            WatchFailure::Fatal(error) => {
+                self.forget_failures();
+                return Err(error);
+            }
             WatchFailure::Retry(failed) => failed,
         };
+        self.address = self.client.transport().leave_address(self.address);
+        self.failures += 1;
+        if !self.failures.is_multiple_of(addresses) {
+            return Ok(());
+        }
         if self.unreachable_for >= self.options.patience {
-            (self.unreachable_for, self.backoff) = (Duration::ZERO, INITIAL_BACKOFF);
+            self.forget_failures();
             return Err(failed.error);
         }
-        let pause = failed.retry_after.unwrap_or(self.backoff).max(self.backoff);
-        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
-        self.unreachable_for += pause;
-        tokio::time::sleep(with_jitter(pause)).await;
+        let wait = self
+            .backoff
+            .next_wait()
+            .max(failed.retry_after.unwrap_or_default());
+        self.unreachable_for = self.unreachable_for.saturating_add(wait);
+        tokio::time::sleep(wait).await;
         Ok(())
+    }
+
+    fn forget_failures(&mut self) {
+        self.failures = 0;
+        self.too_old_refusals = 0;
+        self.backoff = Backoff::FAILURE;
+        self.unreachable_for = Duration::ZERO;
+    }
+
+    fn heartbeat(&self) -> Duration {
+        if self.client.transport().address_count() > 1 {
+            FAILOVER_HEARTBEAT
+        } else {
+            HEARTBEAT
+        }
     }
 
     /// Reads one line, or connects if there is no connection.
     async fn advance(&mut self) -> std::result::Result<Option<TypedEvent>, WatchFailure> {
+        let idle_timeout = self.heartbeat() * SILENT_HEARTBEATS;
         let Some(lines) = &mut self.lines else {
             let started_at = tokio::time::Instant::now();
-            let connected = self.connect().await;
+            let connected = self.connect(idle_timeout).await;
             if connected.is_err() {
                 // The server may have waited for a leader for much longer than the pause between two tries.
                 self.unreachable_for += started_at.elapsed();
             }
             return connected.map(|()| None);
         };
-        match lines.next(IDLE_TIMEOUT).await {
+        match lines.next(idle_timeout).await {
             Ok(Some(line)) => self.handle_line(&line),
             Ok(None) => {
                 let error = Error::new(ErrorKind::Unknown, "the stream ended unexpectedly");
@@ -335,13 +386,16 @@ impl Watch {
         if let Some(problem) = line.error {
             let error = Error::api(problem);
             return Err(match error.code() {
-                Some(Code::ShuttingDown | Code::Overloaded | Code::NoLeader) => {
-                    WatchFailure::Retry(error.into())
-                }
+                Some(code) if code.is_transient() => WatchFailure::Retry(error.into()),
                 _ => WatchFailure::Fatal(error),
             });
         }
-        (self.backoff, self.unreachable_for) = (INITIAL_BACKOFF, Duration::ZERO);
+        // A first line only reports the start. The node may still fail to deliver anything.
+        if self.has_first_line {
+            self.forget_failures();
+        }
+        self.has_first_line = true;
+        self.unreachable_for = Duration::ZERO;
         if sharded.token.is_some() {
             self.sharded = sharded;
         }
@@ -418,7 +472,7 @@ impl Watch {
         }))
     }
 
-    async fn connect(&mut self) -> std::result::Result<(), WatchFailure> {
+    async fn connect(&mut self, idle_timeout: Duration) -> std::result::Result<(), WatchFailure> {
         let options = &self.options;
         let mut query = Query::default();
         match self.token() {
@@ -430,7 +484,10 @@ impl Watch {
         query.add_bytes("prefix", options.prefix.as_deref());
         query.add("all_ns", options.all_namespaces.then(|| "true".into()));
         query.add("keys_only", options.keys_only.then(|| "true".into()));
-        query.add("heartbeat", Some(firn_api::duration::print(HEARTBEAT)));
+        query.add(
+            "heartbeat",
+            Some(firn_api::duration::print(self.heartbeat())),
+        );
         let path = if options.all_namespaces {
             "/v1/watch".into()
         } else {
@@ -438,14 +495,22 @@ impl Watch {
         };
         let mut call = ApiRequest::new(Method::GET, query.append_to(path));
         call.headers.push(("accept", NDJSON.into()));
-        match self.client.transport().open(&call).await {
+        let transport = self.client.transport();
+        let address = self.address;
+        // If the caller cancels while this address is silent, the next call uses another.
+        self.address = (address + 1) % transport.address_count();
+        let opened = transport.open(&call, address, idle_timeout).await;
+        self.address = address;
+        match opened {
             Ok(body) => {
                 self.lines = Some(Lines::new(body));
+                self.has_first_line = false;
                 Ok(())
             }
             Err(failed) => {
                 let should_retry = match &failed.error.kind {
                     ErrorKind::Unreachable | ErrorKind::Unknown | ErrorKind::Deadline => true,
+                    ErrorKind::Tls => self.failures + 1 < transport.address_count(),
                     _ => failed.retry_after.is_some(),
                 };
                 Err(if should_retry {

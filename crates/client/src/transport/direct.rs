@@ -2,7 +2,7 @@
 //!
 //! No request waits for the map: fetches and probes run in the background. A probe carries no credentials, so these
 //! reach only servers that have named the store's ID. A write is sent to the given address only if the owner has
-//! certainly not applied it.
+//! certainly not applied it. The module `retry` handles the other cases.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,7 +17,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, ErrorKind};
 use crate::routes::{Node, RouteKey, Routes};
-use crate::transport::{ApiRequest, AttemptError, HttpPool, Transport, address, check, read, send};
+use crate::transport::addresses::Addresses;
+use crate::transport::{
+    ApiRequest, AttemptError, AttemptPlan, HttpPool, Transport, check, read, send, timeout_error,
+};
 
 /// A node that has not begun to respond after this time gets no further requests until it has passed a probe. Also the
 /// timeout of a probe, and of a request for the map.
@@ -70,7 +73,7 @@ impl Direct {
     async fn probe(&self, node: &Node) {
         let call = ApiRequest::new(Method::GET, "/readyz".into());
         let is_ready = async {
-            address(&format!("{}://{}", self.scheme, node.address)).ok()?;
+            Addresses::parse(&format!("{}://{}", self.scheme, node.address)).ok()?;
             let reply = self.send(node, &call, None).await.ok()?;
             // A connection is kept only if its response was read to the end.
             read(check(reply).await.ok()?.into_body()).await.ok()
@@ -90,25 +93,48 @@ impl Transport {
     }
 
     /// Sends a request once, to the best node for it. A response with an error status becomes an error.
-    pub(super) async fn send(&self, call: &ApiRequest) -> Attempt<Response<Incoming>> {
+    pub(super) async fn send(
+        &self,
+        call: &ApiRequest,
+        plan: AttemptPlan,
+    ) -> Attempt<Response<Incoming>> {
         if let (Some(direct), Some(route)) = (&self.direct, &call.route) {
             let (node, wants_fetch) = direct.routes.choose(route, Instant::now());
             if wants_fetch {
                 self.refresh();
             }
             if let Some(node) = node {
-                return Box::pin(self.send_to_owner(direct, &node, call)).await;
+                return Box::pin(self.send_to_owner(direct, &node, call, plan)).await;
             }
         }
-        self.send_to_given(call).await
+        self.send_to_given(call, plan).await
     }
 
-    async fn send_to_given(&self, call: &ApiRequest) -> Attempt<Response<Incoming>> {
+    async fn send_to_given(
+        &self,
+        call: &ApiRequest,
+        plan: AttemptPlan,
+    ) -> Attempt<Response<Incoming>> {
+        let attempt = pin!(self.send_to_address(call, plan.address));
+        let Some(limit) = plan.silence_limit else {
+            return attempt.await;
+        };
+        match timeout(limit, attempt).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(timeout_error(self.addresses.base(plan.address), limit).into()),
+        }
+    }
+
+    async fn send_to_address(
+        &self,
+        call: &ApiRequest,
+        address: usize,
+    ) -> Attempt<Response<Incoming>> {
         let mut request = http::Request::builder();
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let reply = send(&self.pool, &self.base, request, call).await?;
+        let reply = send(&self.pool, self.addresses.base(address), request, call).await?;
         if let Some(direct) = &self.direct {
             let store = reply.headers().get(KV_STORE);
             // An error without the header may come from a proxy.
@@ -124,6 +150,7 @@ impl Transport {
         direct: &Direct,
         node: &Node,
         call: &ApiRequest,
+        plan: AttemptPlan,
     ) -> Attempt<Response<Incoming>> {
         let avoid_node = || {
             direct.routes.distrust(node);
@@ -136,12 +163,16 @@ impl Transport {
             }
             check(reply).await
         });
-        let outcome = match timeout(NODE_TIMEOUT.min(self.deadline / 2), &mut attempt).await {
+        let limit = NODE_TIMEOUT.min(self.settings.deadline / 2);
+        let outcome = match timeout(limit, &mut attempt).await {
             Ok(outcome) => outcome,
             Err(_) => {
                 avoid_node();
                 if call.idempotent {
-                    return self.send_to_given(call).await;
+                    return self.send_to_given(call, plan).await;
+                }
+                if plan.may_be_repeated {
+                    return Err(timeout_error(&node.address, limit).into());
                 }
                 attempt.await
             }
@@ -154,7 +185,7 @@ impl Transport {
             // The request or the node may be at fault: the given address may be a proxy or a listener that
             // authenticates its clients, and the node's shard may have left the store.
             (_, code @ Some(Code::PermissionDenied | Code::Unsupported)) => {
-                let second = self.send_to_given(call).await;
+                let second = self.send_to_given(call, plan).await;
                 if second.as_ref().err().and_then(|failed| failed.error.code()) != code {
                     avoid_node();
                 }
@@ -168,7 +199,7 @@ impl Transport {
         };
         avoid_node();
         if is_unapplied || call.idempotent {
-            self.send_to_given(call).await
+            self.send_to_given(call, plan).await
         } else {
             Err(failed)
         }
@@ -200,7 +231,7 @@ impl Transport {
         for source in sources {
             let fetch = async {
                 let reply = match &source {
-                    None => self.send_to_given(&call).await?,
+                    None => self.send_to_address(&call, self.current_address()).await?,
                     Some(node) => {
                         let sent = direct.send(node, &call, self.authorization.as_ref());
                         check(sent.await?).await?

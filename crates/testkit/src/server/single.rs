@@ -81,7 +81,11 @@ impl Running {
             address,
             resp: server.resp_addr(),
             sentinel: server.sentinel_addr(),
-            client: Client::connect(&address.to_string()).unwrap(),
+            // Tests count versions and bytes, to which stored results would add.
+            client: Client::builder(&address.to_string())
+                .idempotency_keys(false)
+                .build()
+                .unwrap(),
             dialects: server.dialect_addrs(),
             service: server.core().clone(),
             tls: server.tls().cloned(),

@@ -160,6 +160,12 @@ async fn scripted(replies: &'static [&'static str]) -> String {
     address
 }
 
+/// A client of a mock server, whose writes have no idempotency keys.
+async fn keyless(replies: &'static [&'static str]) -> Client {
+    let builder = Client::builder(&scripted(replies).await);
+    builder.idempotency_keys(false).build().unwrap()
+}
+
 const BUSY: &str = concat!(
     "HTTP/1.1 503 Busy\r\nconnection: close\r\nretry-after: 0\r\n\r\n",
     r#"{"type":"","title":"","status":503,"detail":"busy","code":"overloaded"}"#
@@ -187,7 +193,7 @@ async fn only_safe_requests_are_retried() {
     let client = Client::connect(&scripted(&[BUSY, BUSY, DONE]).await).unwrap();
     assert_eq!(client.put("a", "x").await.unwrap().version, 8);
     // A proxy's 503 leaves the outcome of a write unknown; reads are retried.
-    let client = Client::connect(&scripted(&[PROXY_503, DONE]).await).unwrap();
+    let client = keyless(&[PROXY_503, DONE]).await;
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
     let client = Client::connect(&scripted(&[PROXY_503, VALUE]).await).unwrap();
@@ -195,14 +201,14 @@ async fn only_safe_requests_are_retried() {
     // After a broken connection, reads are retried.
     let client = Client::connect(&scripted(&["", "HTTP/1.1 200", VALUE]).await).unwrap();
     assert_eq!(client.get("a").await.unwrap().unwrap().version, 7);
-    // Writes are not retried, because their outcome is unknown.
-    let client = Client::connect(&scripted(&["", DONE]).await).unwrap();
+    // Writes without a key are not retried, because their outcome is unknown.
+    let client = keyless(&["", DONE]).await;
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
     // `repeat_writes` retries a write, unless it has a condition that the first attempt may have invalidated.
     let client = async |replies| {
         let builder = Client::builder(&scripted(replies).await).repeat_writes(true);
-        builder.build().unwrap()
+        builder.idempotency_keys(false).build().unwrap()
     };
     let twice = client(&["", DONE]).await;
     assert_eq!(twice.put("a", "x").await.unwrap().version, 8);
@@ -274,7 +280,7 @@ const TOO_LARGE: &str = "HTTP/1.1 413 Too Large\r\nserver: proxy/1\r\nconnection
 async fn a_proxy_that_lost_the_server_is_a_broken_connection() {
     let client = Client::connect(&scripted(&[PROXY_502, VALUE]).await).unwrap();
     assert_eq!(client.get("a").await.unwrap().unwrap().version, 7);
-    let client = Client::connect(&scripted(&[PROXY_502, DONE]).await).unwrap();
+    let client = keyless(&[PROXY_502, DONE]).await;
     let error = client.put("a", "x").await.unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
     assert!(

@@ -1,0 +1,156 @@
+//! Blocking transactions and locks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::runtime::Runtime;
+
+use crate::blocking::Client;
+use crate::client::Entry;
+use crate::error::{Error, Result};
+use crate::scan::{ScanEntry, ScanOptions};
+use crate::transaction::Runs;
+
+impl Client {
+    /// Blocking version of [`crate::Client::transact`].
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// client.put("draft", "Hello")?;
+    /// client.transact(|tx| {
+    ///     if let Some(draft) = tx.get("draft")? {
+    ///         tx.put("published", draft.value);
+    ///         tx.delete("draft");
+    ///     }
+    ///     Ok::<_, firn_client::Error>(())
+    /// })?;
+    /// assert_eq!(client.get("published")?.unwrap().value, "Hello");
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like the asynchronous method.
+    pub fn transact<T, E: From<Error>>(
+        &self,
+        mut function: impl FnMut(&Transaction) -> std::result::Result<T, E>,
+    ) -> std::result::Result<T, E> {
+        let mut runs = Runs::new(&self.inner);
+        loop {
+            let outcome = function(&Transaction {
+                inner: runs.begin(),
+                runtime: Arc::clone(&self.runtime),
+            });
+            if self.runtime.block_on(runs.finish(outcome.is_ok()))? {
+                return outcome;
+            }
+        }
+    }
+
+    /// Blocking version of [`crate::Client::lock`].
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// let ttl = Duration::from_secs(300);
+    /// let lock = client.lock("lock/report", ttl, Duration::ZERO)?;
+    /// assert!(client.lock("lock/report", ttl, Duration::ZERO).is_err());
+    /// let token = lock.token();
+    /// lock.release()?;
+    /// assert!(client.lock("lock/report", ttl, Duration::ZERO)?.token() > token);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like the asynchronous method.
+    pub fn lock(&self, key: impl AsRef<[u8]>, ttl: Duration, wait: Duration) -> Result<Lock> {
+        Ok(Lock {
+            inner: self.runtime.block_on(self.inner.lock(key, ttl, wait))?,
+            runtime: Arc::clone(&self.runtime),
+        })
+    }
+}
+
+/// Blocking version of [`crate::Transaction`].
+#[derive(Debug)]
+pub struct Transaction {
+    inner: crate::Transaction,
+    runtime: Arc<Runtime>,
+}
+
+impl Transaction {
+    /// Blocking version of [`crate::Transaction::get`].
+    ///
+    /// # Errors
+    /// Fails like the asynchronous method.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
+        self.runtime.block_on(self.inner.get(key))
+    }
+
+    /// Blocking version of [`crate::Transaction::range`].
+    ///
+    /// # Errors
+    /// Fails like the asynchronous method.
+    pub fn range(&self, options: ScanOptions) -> Result<Vec<ScanEntry>> {
+        self.runtime.block_on(self.inner.range(options))
+    }
+
+    /// Like [`crate::Transaction::put`].
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+        self.inner.put(key, value);
+    }
+
+    /// Like [`crate::Transaction::put_with_ttl`].
+    pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, ttl: Duration) {
+        self.inner.put_with_ttl(key, value, ttl);
+    }
+
+    /// Like [`crate::Transaction::put_json`].
+    pub fn put_json(&self, key: impl AsRef<[u8]>, json: impl Into<Bytes>, ttl: Option<Duration>) {
+        self.inner.put_json(key, json, ttl);
+    }
+
+    /// Like [`crate::Transaction::delete`].
+    pub fn delete(&self, key: impl AsRef<[u8]>) {
+        self.inner.delete(key);
+    }
+}
+
+/// Blocking version of [`crate::Lock`].
+#[derive(Debug)]
+#[must_use = "a lock stays taken until it is released or expires"]
+pub struct Lock {
+    inner: crate::Lock,
+    runtime: Arc<Runtime>,
+}
+
+impl Lock {
+    /// Returns the fencing token, which is higher for each later holder of the key.
+    pub fn token(&self) -> u64 {
+        self.inner.token()
+    }
+
+    /// Blocking version of [`crate::Lock::check`].
+    ///
+    /// # Errors
+    /// Fails like the asynchronous method.
+    pub fn check(&self, transaction: &Transaction) -> Result<()> {
+        self.runtime.block_on(self.inner.check(&transaction.inner))
+    }
+
+    /// Blocking version of [`crate::Lock::extend`].
+    ///
+    /// # Errors
+    /// Fails like the asynchronous method.
+    pub fn extend(&self, ttl: Duration) -> Result<()> {
+        self.runtime.block_on(self.inner.extend(ttl))
+    }
+
+    /// Blocking version of [`crate::Lock::release`].
+    ///
+    /// # Errors
+    /// Fails like the asynchronous method.
+    pub fn release(&self) -> Result<()> {
+        self.runtime.block_on(self.inner.release())
+    }
+}
