@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use firn_api::code::Code;
 use firn_api::http::DOCUMENT_TYPE;
-use firn_client::PutOptions;
+use firn_client::{Builder, ErrorKind, PutOptions};
 use firn_engine::{Condition, Db, Namespace, Options, SeqNo, WriteBatch};
 use firn_import::redis::rdb::Databases;
 use firn_import::redis::target::{
@@ -121,6 +122,17 @@ pub(crate) struct Range {
 }
 
 impl Range {
+    fn remote(&self) -> firn_client::ScanOptions {
+        firn_client::ScanOptions {
+            start: (!self.start.is_empty()).then(|| self.start.clone()),
+            end: self.end.clone(),
+            reverse: self.reverse,
+            keys_only: self.keys_only,
+            limit: self.limit,
+            ..Default::default()
+        }
+    }
+
     /// All keys, with large collections in parts.
     pub(crate) fn in_parts() -> Self {
         Self {
@@ -158,20 +170,25 @@ pub(crate) enum Store {
     Remote(Box<firn_client::blocking::Client>),
 }
 
-/// The server address from the flag or the environment, if any, with the default port added if it has none.
+/// The comma-separated addresses from the flag or the environment, if any. Each has a port.
 pub(crate) fn named_server(flag: Option<&String>) -> Option<String> {
-    let address = flag.cloned().or_else(|| host::env_var(SERVER))?;
+    let list = flag.cloned().or_else(|| host::env_var(SERVER))?;
+    let addresses = Vec::from_iter(list.split(',').map(str::trim).map(with_default_port));
+    Some(addresses.join(","))
+}
+
+fn with_default_port(address: &str) -> String {
     let has_port = match address.strip_prefix('[') {
         Some(rest) => !rest.ends_with(']'),
         None => address.contains([':', '/']),
     };
     // Leave a bare number unchanged, so that the client reports the missing host.
     let is_number = address.bytes().all(|byte| byte.is_ascii_digit());
-    Some(if has_port || is_number {
-        address
+    if has_port || is_number {
+        address.to_owned()
     } else {
         format!("{address}:{DEFAULT_PORT}")
-    })
+    }
 }
 
 /// The server address from the flag or the environment, or the default.
@@ -191,7 +208,7 @@ const MAX_PEM_BYTES: usize = 1 << 20;
 
 impl TlsArgs {
     /// Returns a client builder for `server` with the TLS settings and credentials applied.
-    pub(crate) fn builder(&self, server: &str) -> Result<firn_client::Builder> {
+    pub(crate) fn builder(&self, server: &str) -> Result<Builder> {
         let mut builder = firn_client::Client::builder(server);
         if server.starts_with("https://") {
             let ca = self.ca.clone().or_else(|| host::env_path(CA));
@@ -302,18 +319,31 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
 
 /// The failure of a `get` from a server, with advice if the key is a collection.
 fn get_failure(error: firn_client::Error) -> Failure {
-    if error.code() == Some(firn_api::code::Code::WrongType) {
+    if error.code() == Some(Code::WrongType) {
         return Failure::from(error).advise(READ_COLLECTION);
     }
     error.into()
 }
 
 impl Store {
-    /// Opens the store that the flags select.
+    /// Opens the store that the flags select. Its writes have no idempotency keys, which suits bulk loads.
     pub(crate) fn open(args: &StoreArgs, access: Access) -> Result<Self> {
+        Self::open_with(args, access, |builder| builder.idempotency_keys(false))
+    }
+
+    /// Like [`Store::open`], but a write whose reply is lost is repeated, and applied once.
+    pub(crate) fn open_retrying(args: &StoreArgs, access: Access) -> Result<Self> {
+        Self::open_with(args, access, |builder| builder.idempotency_keys(true))
+    }
+
+    fn open_with(
+        args: &StoreArgs,
+        access: Access,
+        configure: fn(Builder) -> Builder,
+    ) -> Result<Self> {
         let Some(dir) = &args.data_dir else {
             let builder = args.tls.builder(&server(args.server.as_ref()))?;
-            let builder = builder.direct_routing(!args.no_direct_routing);
+            let builder = configure(builder).direct_routing(!args.no_direct_routing);
             let client = firn_client::blocking::Client::build(builder)?;
             let store = Self::Remote(Box::new(client.namespace(&args.ns)));
             if access == Access::Create {
@@ -454,19 +484,34 @@ impl Store {
         })
     }
 
+    /// Counts the entries of a range.
+    pub(crate) fn count(&self, range: &Range) -> Result<u64> {
+        if let Self::Remote(client) = self {
+            match client.count(range.remote()) {
+                // An older server cannot count, and a huge range takes longer than one request may.
+                Err(error)
+                    if matches!(
+                        error.code(),
+                        Some(Code::UnknownParameter | Code::DeadlineExceeded)
+                    ) => {}
+                Err(error) if matches!(error.kind, ErrorKind::Deadline) => {}
+                counted => return Ok(counted?),
+            }
+        }
+        let mut entries = 0;
+        self.scan(range, &mut |_| {
+            entries += 1;
+            Ok(true)
+        })?;
+        Ok(entries)
+    }
+
     fn scan_as_sent(&self, range: &Range, visit: &mut Visit<'_>) -> Result<()> {
         let client = match self {
             Self::Embedded { db, ns } => return embedded::scan(db, ns, range, visit),
             Self::Remote(client) => client,
         };
-        let mut scan = client.scan(firn_client::ScanOptions {
-            start: (!range.start.is_empty()).then(|| range.start.clone()),
-            end: range.end.clone(),
-            reverse: range.reverse,
-            keys_only: range.keys_only,
-            limit: range.limit,
-            ..Default::default()
-        });
+        let mut scan = client.scan(range.remote());
         if range.in_parts {
             scan = scan.snapshot_in_parts();
         } else if range.snapshot {
@@ -771,6 +816,7 @@ mod tests {
             ("db:81", "db:81"),
             ("http://db", "http://db"),
             ("8081", "8081"),
+            ("a, b:81,[::1]", "a:8080,b:81,[::1]:8080"),
         ] {
             assert_eq!(server(Some(&address.to_owned())), expected);
         }

@@ -48,6 +48,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         }
         (server, _) => {
             let builder = args.tls.builder(&store::server(server.as_ref()))?;
+            let builder = builder.idempotency_keys(false);
             let client = Client::build(builder.direct_routing(!args.no_direct_routing))?;
             let ns = match &args.ns {
                 Some(ns) => ns.clone(),

@@ -1,24 +1,37 @@
 //! `firn batch`: applies operations from a file atomically.
+//!
+//! The lines become the body of `POST /v1/batch`. The server's code validates and applies it, also for a data
+//! directory and for a dry run.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-use firn_api::http::{BatchOp, Object, bytes_member};
+use firn_api::code::Code;
+use firn_engine::Db;
 use firn_import::input;
+use firn_server::http::offline_batch;
+use firn_service::request::kv::Condition;
+use serde_json::{Map, Value};
 
-use crate::exit::{Failure, Result};
-use crate::flags::{DurabilityArgs, StoreArgs};
-use crate::output;
-use crate::store::{Access, Batch, Expiry, Op, Precondition, Range, Store};
+use crate::exit::{Exit, Failure, Result};
+use crate::flags::{Durability, DurabilityArgs, StoreArgs};
+use crate::store::{Access, Store, open_db};
 use crate::text::json_error;
+use crate::{host, output, signals};
+
+/// What a `delete_range` without any other member means here. Servers of all releases accept this form.
+const DELETE_ALL: &[u8] = br#"{"op":"delete_range","prefix":""}"#;
 
 /// Apply a batch of operations atomically
 ///
 /// Reads one JSON object per line, in the format of the HTTP API's batch operations:
 /// {"op":"put","key":"a","value":"x"}, {"op":"delete","key":"b"},
-/// {"op":"delete_range","start":"c","end":"d"}, {"op":"check","key":"e","if_version":7}.
-/// Any operation on a key accepts if_absent, if_exists or if_version. Use key_b64 and value_b64 for binary data.
+/// {"op":"delete_range","start":"c","end":"d"}, {"op":"check","key":"e","if_version":7},
+/// {"op":"increment","key":"f","by":2}, {"op":"get","key":"g"}, {"op":"expire","key":"h","ttl":"1h"},
+/// {"op":"persist","key":"i"}, {"op":"check_range","fingerprint":"..."}.
+/// Any operation on a key accepts if_absent, if_exists or if_version. Use key_b64 and value_b64 for binary data, and
+/// "type":"json" to put a document. Prints one line for each get and increment: the entry as JSON, or null.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example:\n  printf '%s\\n' '{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}' '{\"op\":\"delete\",\"key\":\"b\"}' | firn batch"
@@ -39,189 +52,144 @@ pub(crate) struct BatchArgs {
     pub(crate) store: StoreArgs,
 }
 
-pub(crate) fn run(args: &BatchArgs) -> Result<()> {
-    let mut input = input::open_text(&args.file)?;
-    let mut parsed = Vec::new();
-    let mut line = Vec::new();
-    let mut number = 0;
-    while input::next_json_line(&mut input, &mut line, &mut number)? > 0 {
-        if line.trim_ascii().is_empty() {
-            continue;
+/// The operations of the input.
+struct Operations {
+    /// The body of the request.
+    body: Vec<u8>,
+    /// The line number of each operation.
+    lines: Vec<u64>,
+    /// The indexes of the operations that have a result.
+    with_result: Vec<usize>,
+}
+
+impl Operations {
+    fn read(file: &Path) -> Result<Self> {
+        let mut input = input::open_text(file)?;
+        let mut ops = Self {
+            body: br#"{"ops":["#.to_vec(),
+            lines: Vec::new(),
+            with_result: Vec::new(),
+        };
+        let mut line = Vec::new();
+        let mut number = 0;
+        while input::next_json_line(&mut input, &mut line, &mut number)? > 0 {
+            if line.trim_ascii().is_empty() {
+                continue;
+            }
+            ops.push(&line)
+                .map_err(|detail| Failure::usage(format!("line {number}: {detail}")))?;
+            ops.lines.push(number);
         }
-        let line_error = |detail: String| Failure::usage(format!("line {number}: {detail}"));
-        let op = serde_json::from_slice::<Object<BatchOp>>(&line);
-        let op = op.map_err(|e| line_error(json_error(&e)))?.0;
-        if op.ns.is_some() {
-            return Err(line_error(
-                "a batch cannot set ns per operation: pass the namespace with --ns".into(),
-            ));
-        }
-        parsed.push(parse(op).map_err(line_error)?);
+        ops.body.extend_from_slice(b"]}");
+        Ok(ops)
     }
+
+    fn push(&mut self, line: &[u8]) -> std::result::Result<(), String> {
+        offline_batch::check_members(line).map_err(|e| json_error(&e))?;
+        let members: Map<String, Value> =
+            serde_json::from_slice(line).map_err(|e| json_error(&e))?;
+        let member = |name| members.get(name).unwrap_or(&Value::Null);
+        if !member("ns").is_null() {
+            return Err("a batch cannot set ns per operation: pass the namespace with --ns".into());
+        }
+        // An older server would take `false` for no condition.
+        let if_absent = member("if_absent").as_bool();
+        let if_exists = member("if_exists").as_bool();
+        Condition::from_fields(if_absent, if_exists, member("if_version").as_u64())
+            .map_err(|e| e.detail)?;
+        if member("op") == "get" || member("op") == "increment" {
+            self.with_result.push(self.lines.len());
+        }
+        if !self.lines.is_empty() {
+            self.body.push(b',');
+        }
+        let deletes_all = member("op") == "delete_range" && members.len() == 1;
+        self.body
+            .extend_from_slice(if deletes_all { DELETE_ALL } else { line });
+        Ok(())
+    }
+
+    /// Makes an error name the line of its operation, in place of its index.
+    fn name_line(&self, detail: &mut String, index: Option<u64>) {
+        if let Some(index) = index
+            && let Some(line) = self.lines.get(index as usize)
+        {
+            let cause = detail.trim_start_matches(&format!("operation {index}: "));
+            *detail = format!("line {line}: {cause}");
+        }
+    }
+
+    fn apply_to_db(
+        &mut self,
+        db: &Db,
+        ns: &str,
+        durability: Durability,
+    ) -> firn_service::error::Result<Vec<u8>> {
+        let body = std::mem::take(&mut self.body);
+        offline_batch::apply(db, ns, body, durability.options().durability).map_err(|mut error| {
+            self.name_line(&mut error.detail, error.index.map(u64::from));
+            error
+        })
+    }
+
+    /// Returns the body of the reply.
+    fn apply(&mut self, store: &Store, durability: Durability) -> Result<Vec<u8>> {
+        let client = match store {
+            Store::Embedded { db, ns } => {
+                return Ok(self.apply_to_db(db, ns.name(), durability)?);
+            }
+            Store::Remote(client) => client,
+        };
+        match client.batch_json(std::mem::take(&mut self.body), Some(durability.remote())) {
+            Ok(reply) => Ok(reply.into()),
+            Err(mut error) => {
+                let index = error.problem().and_then(|problem| problem.index);
+                self.name_line(&mut error.detail, index);
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Applies the batch to an empty, temporary database, where conditions may fail.
+    fn validate(&mut self, ns: &str) -> Result<()> {
+        let dir = host::temp_dir("firn-batch")?;
+        let db = signals::before_removal(|| open_db(dir.path(), None, Access::Create))?;
+        db.namespace_or_create(ns)?;
+        match self.apply_to_db(&db, ns, Durability::Buffered) {
+            Err(error) if error.code != Code::ConditionFailed => Err(error.into()),
+            _ => Ok(db.close()?),
+        }
+    }
+}
+
+pub(crate) fn run(args: &BatchArgs) -> Result<()> {
+    let mut ops = Operations::read(&args.file)?;
+    let count = ops.lines.len();
     if args.dry_run {
-        output::note(format_args!("{} operations, nothing written", parsed.len()));
+        if count > 0 {
+            ops.validate(&args.store.ns)?;
+        }
+        output::note(format_args!("{count} operations, nothing written"));
         return Ok(());
     }
-    let store = Store::open(&args.store, Access::Create)?;
-    let mut batch = Batch::default();
-    for Parsed { require, op, range } in parsed {
-        batch.requires.extend(require);
-        batch.ops.extend(op);
-        if let Some(range) = range
-            && let Some(end) = store.end_of(&range)?
-        {
-            batch.ops.push(Op::DeleteRange {
-                start: range.start,
-                end,
-            });
-        }
-    }
-    if batch.ops.is_empty() && batch.requires.is_empty() {
+    let store = Store::open_retrying(&args.store, Access::Create)?;
+    if count == 0 {
         return store.close();
     }
-    let version = store.write(batch, args.durability.durability)?;
+    let reply = ops.apply(&store, args.durability.durability)?;
+    store.close()?;
+    let invalid = |error| Failure::new(Exit::Unreachable, format!("invalid response: {error}"));
+    let reply: Value = serde_json::from_slice(&reply).map_err(invalid)?;
+    let versions = reply["versions"].as_array();
+    let versions =
+        versions.ok_or_else(|| Failure::new(Exit::Unreachable, "the response has no versions"))?;
+    let mut out = output::stdout();
+    for index in ops.with_result {
+        writeln!(out, "{}", reply["results"][index])?;
+    }
     if args.print_version {
-        let mut out = output::stdout();
-        writeln!(out, "{version}")?;
-        out.flush()?;
+        let last = versions.iter().filter_map(Value::as_u64).max();
+        writeln!(out, "{}", last.unwrap_or(0))?;
     }
-    store.close()
-}
-
-/// A parsed input line. A range delete stays in `range` until the store is open, because an unbounded range needs the
-/// last key.
-struct Parsed {
-    require: Option<(Vec<u8>, Precondition)>,
-    op: Option<Op>,
-    range: Option<Range>,
-}
-
-fn parse(op: BatchOp) -> std::result::Result<Parsed, String> {
-    let key = bytes_member("key", op.key.as_deref(), op.key_b64.as_deref())?;
-    let value = bytes_member("value", op.value.as_deref(), op.value_b64.as_deref())?;
-    let start = bytes_member("start", op.start.as_deref(), op.start_b64.as_deref())?;
-    let end = bytes_member("end", op.end.as_deref(), op.end_b64.as_deref())?;
-    let prefix = bytes_member("prefix", op.prefix.as_deref(), op.prefix_b64.as_deref())?;
-    let conditions = [
-        op.if_absent.then_some(Precondition::Absent),
-        op.if_exists.then_some(Precondition::Exists),
-        op.if_version.map(Precondition::Version),
-    ];
-    let mut conditions = conditions.into_iter().flatten();
-    let condition = conditions.next();
-    if conditions.next().is_some() {
-        return Err("if_absent, if_exists and if_version are mutually exclusive".into());
-    }
-    if op.op == "delete_range" {
-        if key.is_some() || condition.is_some() {
-            return Err("delete_range takes start, end or prefix, and no condition".into());
-        }
-        let range = match prefix {
-            Some(_) if start.is_some() || end.is_some() => {
-                return Err("prefix cannot be combined with start or end".into());
-            }
-            Some(prefix) => {
-                let end = firn_engine::key::prefix_end(&prefix);
-                Range {
-                    start: prefix,
-                    end,
-                    ..Range::default()
-                }
-            }
-            None => Range {
-                start: start.unwrap_or_default(),
-                end,
-                ..Range::default()
-            },
-        };
-        return Ok(Parsed {
-            require: None,
-            op: None,
-            range: Some(range),
-        });
-    }
-    let key = key.ok_or("key is missing")?;
-    let require = condition.map(|condition| (key.clone(), condition));
-    let expiry = match (op.ttl, op.expires_at_ms) {
-        (Some(_), Some(_)) => return Err("ttl and expires_at_ms are mutually exclusive".into()),
-        (Some(ttl), None) => Some(Expiry::after(&ttl)?),
-        (None, at) => at.map(Expiry::AtMs),
-    };
-    let op = match op.op.as_str() {
-        "put" => {
-            let value = value.ok_or("value is missing")?;
-            Some(Op::Put { key, value, expiry })
-        }
-        "delete" => Some(Op::Delete { key }),
-        "check" if require.is_none() => {
-            return Err("check requires a condition".into());
-        }
-        "check" => None,
-        other => {
-            return Err(format!(
-                "unknown op {other:?}: put, delete, delete_range, check"
-            ));
-        }
-    };
-    Ok(Parsed {
-        require,
-        op,
-        range: None,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn read(line: &str) -> std::result::Result<Parsed, String> {
-        parse(serde_json::from_str(line).map_err(|e| e.to_string())?)
-    }
-
-    #[test]
-    fn good_lines() {
-        let put = read(r#"{"op":"put","key":"a","value_b64":"/w==","if_version":3}"#).unwrap();
-        assert_eq!(put.require, Some((b"a".to_vec(), Precondition::Version(3))));
-        let value = vec![0xff];
-        assert_eq!(
-            put.op,
-            Some(Op::Put {
-                key: b"a".to_vec(),
-                value,
-                expiry: None
-            })
-        );
-        let range = read(r#"{"op":"delete_range","prefix":"p"}"#)
-            .unwrap()
-            .range
-            .unwrap();
-        assert_eq!(
-            (range.start, range.end),
-            (b"p".to_vec(), Some(b"q".to_vec()))
-        );
-        assert!(
-            read(r#"{"op":"check","key":"a","if_absent":true}"#)
-                .unwrap()
-                .op
-                .is_none()
-        );
-    }
-
-    #[test]
-    fn bad_lines() {
-        for line in [
-            r#"{"op":"put","key":"a"}"#,
-            r#"{"op":"put","value":"a"}"#,
-            r#"{"op":"steal","key":"a"}"#,
-            r#"{"op":"check","key":"a"}"#,
-            r#"{"op":"delete","key":"a","key_b64":"YQ=="}"#,
-            r#"{"op":"delete","key_b64":"?"}"#,
-            r#"{"op":"delete","key":"a","if_absent":true,"if_version":1}"#,
-            r#"{"op":"delete_range","prefix":"a","end":"b"}"#,
-            r#"{"op":"put","key":"a","value":"b","ttl":"soon"}"#,
-            r#"{"op":"put","kee":"a","value":"b"}"#,
-        ] {
-            assert!(read(line).is_err(), "{line}");
-        }
-    }
+    Ok(out.flush()?)
 }

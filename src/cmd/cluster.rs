@@ -39,7 +39,8 @@ pub(crate) struct ClusterArgs {
 /// Flags that select the cluster node to contact.
 #[derive(Debug, Args)]
 pub(crate) struct MemberArgs {
-    /// Address of a server, or of any node; use https://ADDR for TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Server address, or several nodes separated by commas; use https://ADDR for TLS [env: FIRN_SERVER]
+    /// [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR")]
     pub(crate) server: Option<String>,
     #[command(flatten)]

@@ -60,7 +60,7 @@ pub(crate) fn run(args: &DelArgs) -> Result<()> {
         }
         return store.close();
     }
-    let store = Store::open(&args.store, Access::Write)?;
+    let store = Store::open_retrying(&args.store, Access::Write)?;
     store.write(
         Batch {
             requires: Vec::new(),
@@ -100,7 +100,7 @@ fn delete_range(args: &DelArgs) -> Result<()> {
         escape(&range.start)
     );
     super::confirm(args.yes, &warning)?;
-    let store = Store::open(&args.store, Access::Write)?;
+    let store = Store::open_retrying(&args.store, Access::Write)?;
     if let Some(end) = store.end_of(&range)? {
         let ops = vec![Op::DeleteRange {
             start: range.start,

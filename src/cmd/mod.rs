@@ -101,7 +101,13 @@ fn range_of(args: &RangeArgs, keys: KeyArgs) -> Result<Range> {
             ..Range::default()
         });
     }
-    let (start, end) = (bytes(&args.start)?.unwrap_or_default(), bytes(&args.end)?);
+    let start = bytes(&args.start)?.unwrap_or_default();
+    let mut end = bytes(&args.end)?;
+    if args.include_end
+        && let Some(end) = &mut end
+    {
+        end.push(0);
+    }
     if end.as_ref().is_some_and(|end| *end <= start) {
         return Err(Failure::usage(
             "the range is empty: --end is not after --start",

@@ -83,7 +83,7 @@ pub(crate) fn run(args: PutArgs) -> Result<()> {
             expiry: args.ttl.map(Expiry::After),
         }],
     };
-    let store = Store::open(&args.store, Access::Create)?;
+    let store = Store::open_retrying(&args.store, Access::Create)?;
     let version = store.write(batch, args.durability.durability)?;
     if args.print_version {
         let mut out = output::stdout();

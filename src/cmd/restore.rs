@@ -235,6 +235,7 @@ fn copy_entries(
     };
     let export = ExportArgs {
         range: RangeArgs {
+            include_end: false,
             prefix: args.prefix.clone(),
             start: None,
             end: None,

@@ -72,12 +72,7 @@ pub(crate) fn run(args: &ScanArgs) -> Result<()> {
     let store = Store::open(&args.store, Access::Read)?;
     let mut out = output::stdout();
     if args.count {
-        let mut entries = 0_u64;
-        store.scan(&range, &mut |_| {
-            entries += 1;
-            Ok(true)
-        })?;
-        writeln!(out, "{entries}")?;
+        writeln!(out, "{}", store.count(&range)?)?;
     } else if args.values {
         store.scan(&range, &mut |entry| {
             out.write_all(entry.value)?;

@@ -17,7 +17,8 @@ use crate::store;
 /// Flags that select the server for `firn user` and `firn role`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AccessArgs {
-    /// Address of a server, or of any node; use https://ADDR for TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Server address, or several nodes separated by commas; use https://ADDR for TLS [env: FIRN_SERVER]
+    /// [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR")]
     pub(crate) server: Option<String>,
     #[command(flatten)]

@@ -41,7 +41,7 @@ pub(crate) struct WatchArgs {
     /// First version to print [default: the next commit]
     #[arg(long, value_name = "VERSION")]
     pub(crate) from: Option<u64>,
-    /// Token of a sharded store to resume from
+    /// Token to resume from: that of a watch of a sharded store, or the watch_token of a range
     #[arg(long, value_name = "TOKEN", conflicts_with = "from")]
     pub(crate) token: Option<String>,
     /// Number of changes after which to exit
@@ -55,7 +55,7 @@ pub(crate) struct WatchArgs {
     pub(crate) format: WatchFormat,
     #[command(flatten)]
     pub(crate) keys: KeyArgs,
-    /// Server address [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Server address, or several nodes separated by commas [env: FIRN_SERVER] [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR", help_heading = "Store")]
     pub(crate) server: Option<String>,
     /// Namespace to watch

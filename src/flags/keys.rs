@@ -26,4 +26,7 @@ pub(crate) struct RangeArgs {
     /// End of the key range (exclusive)
     #[arg(long, value_name = "KEY")]
     pub(crate) end: Option<OsString>,
+    /// Include the key of --end
+    #[arg(long, requires = "end")]
+    pub(crate) include_end: bool,
 }

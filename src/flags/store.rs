@@ -33,7 +33,8 @@ pub(crate) struct TlsArgs {
 /// Flags that select a store and a namespace.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct StoreArgs {
-    /// Address of a server, or of any node; use https://ADDR for TLS [env: FIRN_SERVER] [default: 127.0.0.1:8080]
+    /// Server address, or several nodes separated by commas; use https://ADDR for TLS [env: FIRN_SERVER]
+    /// [default: 127.0.0.1:8080]
     #[arg(
         long,
         value_name = "ADDR",

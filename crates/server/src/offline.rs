@@ -27,6 +27,7 @@ pub(crate) fn core_with_clock(db: &Db, clock: Arc<dyn Clock>) -> Core {
         limits: Limits {
             body_bytes: 500 << 20,
             value_bytes: firn_api::limits::MAX_VALUE_BYTES,
+            batch_ops: u64::MAX,
             inflight_bytes: 1 << 40,
             ..Limits::default()
         },

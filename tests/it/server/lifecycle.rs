@@ -411,6 +411,7 @@ fn changes_are_watched_from_a_version_on() {
     let test_dir = TestDir::new();
     let server = Server::start(&test_dir.path("d"), &[]);
     let address = server.address.as_str();
+    // The stored result of each put takes a version too.
     for (key, value) in [("a", "1"), ("user/b", "2"), ("user/c", "3")] {
         test_dir.run(&["put", "--server", address, key, value]).ok();
     }
@@ -420,19 +421,19 @@ fn changes_are_watched_from_a_version_on() {
     };
     let output = watch(&["--limit", "2", "--prefix", "user/"]);
     assert!(
-        output.stderr.contains("resume with --from 4"),
+        output.stderr.contains("resume with --from 6"),
         "{}",
         output.stderr
     );
     let lines = String::from_utf8(output.ok()).unwrap();
     assert_eq!(
         lines,
-        "2\tput\tdefault\tuser/b\t2\n3\tput\tdefault\tuser/c\t3\n"
+        "3\tput\tdefault\tuser/b\t2\n5\tput\tdefault\tuser/c\t3\n"
     );
     let lines = watch(&["--limit", "1", "--format", "ndjson", "--all-namespaces"]).ok();
     assert_eq!(
         String::from_utf8(lines).unwrap(),
-        "{\"op\":\"put\",\"version\":1,\"commit\":1,\"ns\":\"default\",\"key\":\"a\",\"value\":\"1\"}\n"
+        "{\"op\":\"put\",\"version\":1,\"commit\":2,\"ns\":\"default\",\"key\":\"a\",\"value\":\"1\"}\n"
     );
     // A change without a value differs from a put of an empty string.
     let mut http = Connection::open(address).unwrap();
@@ -503,17 +504,17 @@ fn a_refused_watch_suggests_a_valid_version() {
     };
     put(&server, "a");
     assert_eq!(first(&server, "1"), "1\tput\tdefault\ta\n");
-    // A node retains only the changes since its last start.
+    // With this setting, a node retains no changes from before its start.
     server.signal("TERM");
     server.wait();
-    let server = Server::start(&dir, &node);
+    let server = Server::start(&dir, &[&node[..], &["--changefeed-bytes", "0"]].concat());
     let refusal = refused(&server, "1", 1);
     assert!(
-        refusal.contains("--from 2 prints the retained changes"),
+        refusal.contains("--from 3 prints the retained changes"),
         "{refusal}"
     );
     put(&server, "b");
-    assert_eq!(first(&server, "2"), "2\tput\tdefault\tb\n");
+    assert_eq!(first(&server, "3"), "3\tput\tdefault\tb\n");
 }
 
 #[cfg(target_os = "linux")]

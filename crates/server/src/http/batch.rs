@@ -55,7 +55,7 @@ pub(crate) async fn batch(
     ))
 }
 
-fn render_batch(done: &BatchWritten) -> Vec<u8> {
+pub(super) fn render_batch(done: &BatchWritten) -> Vec<u8> {
     let mut out = b"{\"versions\":".to_vec();
     push_list(&mut out, &done.versions, |out, version| {
         text::push_number(out, *version)

@@ -24,7 +24,7 @@ pub(super) struct BatchBody {
 /// An operation. Its translation takes the members that it uses, and refuses any that is left.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Members {
+pub(super) struct Members {
     op: String,
     ns: Option<String>,
     key: Option<String>,

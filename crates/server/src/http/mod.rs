@@ -18,6 +18,7 @@ mod console;
 pub mod cors;
 mod dispatch;
 pub(crate) mod kv;
+pub mod offline_batch;
 pub mod openapi;
 pub(crate) mod origin;
 mod permissions;
