@@ -1,11 +1,13 @@
 import js from '@eslint/js';
 import globals from 'globals';
+import typescript from 'typescript-eslint';
 
 /** @type {import('eslint').Linter.Config[]} */
 export default [
   {
     ignores: [
       '**/target/',
+      'clients/typescript/dist/',
       // These files predate the linter. Every other JavaScript file is checked.
       'crates/server/src/http/console/{api,app,cluster,data,health,page}.js',
       'tests/clients/{glide,ioredis,node_redis}_client.js',
@@ -14,6 +16,7 @@ export default [
     ],
   },
   js.configs.recommended,
+  ...typescript.configs.strict.map((config) => ({ ...config, files: ['**/*.{ts,mts}'] })),
   { rules: { eqeqeq: 'error', 'prefer-const': ['error', { destructuring: 'all' }] } },
   {
     files: ['crates/server/src/http/console/*.js'],

@@ -43,7 +43,7 @@ jobs:
           init-shell: none
       - run: .ci/run ${{ matrix.part }}
       # The cache would keep the directories of these tools without their files.
-      - run: rm -rf target/tools
+      - run: rm -rf target/tools target/tmp
 
   macos:
     name: tests on macos-15

@@ -12,6 +12,7 @@
 
 mod backup;
 mod cli;
+mod clients;
 mod cluster;
 mod durability;
 mod manual;

@@ -1,4 +1,4 @@
-//! `cargo xtask client-examples`: runs the examples of `docs/guides/clients.md`, each against a new server.
+//! `cargo xtask client-examples`: runs the examples of `docs/guides/redis-clients.md`, each against a new server.
 //!
 //! An example is the code block under the heading of its client. It runs as printed, except that its ports become
 //! those of the server. The command installs nothing, and fails unless every example has run.
@@ -10,7 +10,7 @@ use std::{env, fs};
 
 use crate::{Result, build_firn, file_error, redis, root, stdout, target};
 
-const PAGE: &str = "docs/guides/clients.md";
+const PAGE: &str = "docs/guides/redis-clients.md";
 const EXAMPLES_HEADING: &str = "\n## Examples\n";
 const FENCE: &str = "```";
 /// The ports and the credentials that the examples use.

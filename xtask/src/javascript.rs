@@ -1,4 +1,4 @@
-//! Lints and type-checks JavaScript with the tools that `package-lock.json` pins.
+//! Lints and type-checks JavaScript and TypeScript with the tools that `package-lock.json` pins.
 
 use std::process::Command;
 

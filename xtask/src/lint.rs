@@ -7,7 +7,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use crate::tools::{SearchPath, Toolset};
-use crate::{Result, chart, file_error, root, run, target};
+use crate::{Result, chart, clients, file_error, root, run, target};
 
 const LINTERS: Toolset = Toolset {
     name: "linters",
@@ -24,6 +24,8 @@ const LINTERS: Toolset = Toolset {
 const UNLINTED: &str = include_str!("../unlinted.txt");
 /// Directories with generated or downloaded files.
 const SKIPPED_DIRS: [&str; 4] = [".git", "corpus", "node_modules", "target"];
+/// The directories of the Python client, and of the programs that import it.
+const CLIENT_DIRS: [&str; 2] = ["clients/python", "examples"];
 /// How much of a file is searched for its interpreter.
 const SHEBANG_BYTES: u64 = 128;
 
@@ -57,13 +59,27 @@ fn python(tools: &SearchPath, files: &[&Path]) -> Result {
     }
     let mut ruff = tools.command("ruff");
     run("ruff", ruff.args(["check", "--quiet"]).args(files))?;
-    // One at a time: mypy refuses two scripts of the same name.
-    for file in files.iter().filter(|file| !is_test(file)) {
+    let (of_client, scripts): (Vec<&Path>, Vec<&Path>) = files
+        .iter()
+        .filter(|file| !is_test(file))
+        .partition(|file| CLIENT_DIRS.iter().any(|dir| file.starts_with(dir)));
+    let mypy = || {
         let mut mypy = tools.command("mypy");
         mypy.args(["--strict", "--cache-dir"]).arg(target("mypy"));
-        run(&format!("mypy {}", file.display()), mypy.arg(file))?;
+        mypy
+    };
+    // One at a time: mypy refuses two scripts of the same name.
+    for file in scripts {
+        run(&format!("mypy {}", file.display()), mypy().arg(file))?;
     }
-    Ok(())
+    let with_httpx = clients::virtualenv("tools/httpx", &["httpx==0.28.1"])?;
+    run(
+        "mypy clients/python",
+        mypy()
+            .arg("--python-executable")
+            .arg(with_httpx)
+            .args(of_client),
+    )
 }
 
 fn shell(tools: &SearchPath, files: &[&Path]) -> Result {

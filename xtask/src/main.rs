@@ -123,7 +123,7 @@ Third-party clients (need python3 and a package registry):
 
 Third-party clients that you install:
   client-examples [BINARY]
-                  Run the examples of docs/guides/clients.md, and fail unless all of them ran. Needs
+                  Run the examples of docs/guides/redis-clients.md, and fail unless all of them ran. Needs
                   python3, node, go, a JDK and the .NET SDK. These variables locate the libraries:
                   PYTHONPATH (redis-py), NODE_PATH (ioredis), GO_REDIS_PROJECT (a Go project that
                   depends on go-redis), CLASSPATH (Jedis and Lettuce), STACKEXCHANGE_REDIS_DIR (the
@@ -152,13 +152,14 @@ Packages and releases:
                   tools with apt-get and micromamba
   licences        Print the licences of the binary's dependencies
   release check TAG
-                  Check that TAG is this version, and that the changelog and the chart name it
+                  Check that TAG is this version, and that the clients, the changelog and the chart name it
   release crates  Package the crates and build each from its package. Publishes nothing
+  release clients Build the wheel and the npm package in target/release-files
   release packages [BINARY]
                   Run `package --image --lintian`, and copy the results to target/release-files.
                   Installs lintian with apt-get if it is missing. On macOS, only the tarball
   release assemble
-                  Add the chart and SHA256SUMS to target/release-files
+                  Add the clients, the chart and SHA256SUMS to target/release-files
   release publish TAG
                   Upload those files as a GitHub release, and the image and the chart to $REGISTRY
 ";

@@ -23,6 +23,7 @@ pub(crate) fn release(args: &[&str]) -> Result {
     match *args {
         ["check", tag] => check(tag),
         ["crates"] => crates(),
+        ["clients"] => clients(),
         ["packages"] => packages(&[]),
         ["packages", binary] => packages(&["--binary", binary]),
         ["assemble"] => assemble(),
@@ -31,7 +32,8 @@ pub(crate) fn release(args: &[&str]) -> Result {
             publish::publish(tag)
         }
         _ => Err(
-            "release takes check TAG, crates, packages [BINARY], assemble or publish TAG".into(),
+            "release takes check TAG, crates, clients, packages [BINARY], assemble or publish TAG"
+                .into(),
         ),
     }
 }
@@ -40,7 +42,8 @@ fn check(tag: &str) -> Result {
     check_tag(tag)?;
     notes()?;
     chart::check_version()?;
-    println!("{tag} is the version of the crates, the changelog and the chart");
+    check_client_versions()?;
+    println!("{tag} is the version of the crates, the clients, the changelog and the chart");
     Ok(())
 }
 
@@ -51,6 +54,28 @@ fn check_tag(tag: &str) -> Result {
         ));
     }
     Ok(())
+}
+
+fn check_client_versions() -> Result {
+    for (file, field) in [
+        ("clients/python/pyproject.toml", "version ="),
+        ("clients/typescript/package.json", "\"version\":"),
+    ] {
+        let path = root().join(file);
+        let text = fs::read_to_string(&path).map_err(file_error(&path))?;
+        if !text.contains(&format!("{field} \"{VERSION}\"")) {
+            return Err(format!("{file} needs the version {VERSION}"));
+        }
+    }
+    Ok(())
+}
+
+/// Builds the wheel and the npm package.
+fn clients() -> Result {
+    run(
+        "clients",
+        Command::new("sh").arg("clients/build.sh").arg(files_dir()),
+    )
 }
 
 /// The changelog's section for this version.
@@ -105,7 +130,7 @@ fn collect(name: &str) -> Result {
     Ok(())
 }
 
-/// Adds the chart and the checksums to the files of all architectures.
+/// Adds the clients, the chart and the checksums to the files of all architectures.
 fn assemble() -> Result {
     let dir = files_dir();
     let missing: Vec<_> = architecture_files()
@@ -119,6 +144,7 @@ fn assemble() -> Result {
             missing.join(", ")
         ));
     }
+    clients()?;
     chart::package(&dir, image_repository().as_deref())?;
     // `stdout` runs in the repository, and the list must have bare file names.
     let mut sha256sum = Command::new("env");
@@ -159,6 +185,8 @@ fn architecture_files() -> Vec<String> {
 fn release_files() -> Vec<String> {
     let mut names = architecture_files();
     names.push(chart::archive_name());
+    names.push(format!("firn_client-{VERSION}-py3-none-any.whl"));
+    names.push(format!("firn-client-{VERSION}.tgz"));
     names
 }
 
@@ -189,6 +217,11 @@ mod tests {
             "# Log\n\n## 1.2.30\n\nc\n\n## 1.2.3 (date)\n\n### Added\n\nb\n\n## 1.2.2\n\na\n";
         assert_eq!(section_of(changelog, "1.2.3"), Some("### Added\n\nb"));
         assert_eq!(section_of(changelog, "1.2"), None);
+    }
+
+    #[test]
+    fn the_clients_have_this_version() {
+        check_client_versions().unwrap();
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! "Write a guide" in `CONTRIBUTING.md` describes the blocks and their markers.
 
 pub(crate) mod page;
+mod programs;
 mod readme;
 pub(crate) mod redis_cli;
 pub(crate) mod shell;
@@ -67,6 +68,7 @@ pages! {
     lost_volumes "guides/lost-volumes.md",
     monitor "guides/monitor.md",
     queue "guides/queue.md",
+    redis_clients "guides/redis-clients.md",
     #[ignore = "slow: cargo xtask test"]
     recover "guides/recover.md",
     #[ignore = "slow: cargo xtask test"]

@@ -1,0 +1,172 @@
+"""The blocking client. It runs the coroutines of the asynchronous one on `BlockingIo`, in the caller's thread."""
+
+import copy
+import functools
+import inspect
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, cast
+
+from ._client import AsyncClient
+from ._io import BlockingIo
+from ._lock import AsyncLock
+from ._range import Pages, RangeOptions, Snapshot
+from ._transaction import AsyncTransaction
+from ._transport import Settings
+from ._values import Entry, Key, Value
+from ._watch import AsyncWatch, Event, WatchOptions
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _run(coroutine: Coroutine[Any, Any, T]) -> T:
+    try:
+        coroutine.send(None)
+    except StopIteration as finished:
+        return cast(T, finished.value)
+    raise RuntimeError("a blocking call was suspended")
+
+
+def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+    """Makes a method of `self._inner` a blocking one, with the same signature and documentation."""
+
+    @functools.wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return _run(method(self._inner, *args, **kwargs))
+
+    return call
+
+
+class Transaction:
+    """One run of the function of `Client.transact`. See `AsyncTransaction`."""
+
+    def __init__(self, inner: AsyncTransaction) -> None:
+        self._inner = inner
+
+    get = _blocking(AsyncTransaction.get)
+    range = _blocking(AsyncTransaction.range)
+
+    def put(self, key: Key, value: Value, *, ttl: float | None = None) -> None:
+        self._inner.put(key, value, ttl=ttl)
+
+    def delete(self, key: Key) -> None:
+        self._inner.delete(key)
+
+
+class Lock:
+    """A lock that was taken, with its fencing `token`. `with` releases it. See `AsyncLock`."""
+
+    def __init__(self, inner: AsyncLock) -> None:
+        self._inner = inner
+        self.token = inner.token
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.release()
+
+    def check(self, transaction: Transaction) -> None:
+        """Lets a transaction commit only while this lock is held."""
+        _run(self._inner.check(transaction._inner))
+
+    extend = _blocking(AsyncLock.extend)
+    release = _blocking(AsyncLock.release)
+
+
+class Watch:
+    """An endless iterator over changes, each once. `with` closes it. See `AsyncWatch`."""
+
+    def __init__(self, inner: AsyncWatch) -> None:
+        self._inner = inner
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Event:
+        try:
+            return _run(self._inner.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    @property
+    def token(self) -> str:
+        return self._inner.token
+
+    @property
+    def unreachable_shards(self) -> list[int]:
+        return self._inner.unreachable_shards
+
+    close = _blocking(AsyncWatch.close)
+
+
+class _InnerClient(AsyncClient):
+    _IO = BlockingIo
+
+
+class Client:
+    """A client of one namespace, which threads can share. `addresses` are nodes of one store."""
+
+    def __init__(self, addresses: str | Sequence[str], **settings: Unpack[Settings]) -> None:
+        self._inner = _InnerClient(addresses, **settings)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    close = _blocking(AsyncClient.close)
+    create_namespace = _blocking(AsyncClient.create_namespace)
+    get = _blocking(AsyncClient.get)
+    multi_get = _blocking(AsyncClient.multi_get)
+    put = _blocking(AsyncClient.put)
+    delete = _blocking(AsyncClient.delete)
+    delete_range = _blocking(AsyncClient.delete_range)
+    batch = _blocking(AsyncClient.batch)
+    read_range = _blocking(AsyncClient.read_range)
+    count = _blocking(AsyncClient.count)
+
+    def namespace(self, name: str) -> Self:
+        """A client of another namespace, with the same connections."""
+        client = copy.copy(self)
+        client._inner = self._inner.namespace(name)
+        return client
+
+    def range(self, **options: Unpack[RangeOptions]) -> Generator[Entry, None, None]:
+        """Iterates over one snapshot. See `AsyncClient.range`."""
+        pages = Pages(self._inner._transport, self._inner._path, options)
+        try:
+            while not pages.is_done:
+                yield from _run(pages.next())
+        finally:
+            _run(pages.close())
+
+    def watch(self, *, token: str | None = None, **options: Unpack[WatchOptions]) -> Watch:
+        """Opens a watch of the changes from now on, or from the token of an earlier watch."""
+        return Watch(_run(self._inner.watch(token=token, **options)))
+
+    def watch_after(self, snapshot: Snapshot) -> Watch:
+        """Opens a watch of exactly the changes after a snapshot, in its range."""
+        return Watch(_run(self._inner.watch_after(snapshot)))
+
+    def transact(self, function: Callable[[Transaction], T]) -> T:
+        """Runs a function as a serializable transaction, and again after a conflict. See `AsyncClient.transact`."""
+
+        async def run(transaction: AsyncTransaction) -> T:
+            result = function(Transaction(transaction))
+            if inspect.iscoroutine(result):
+                raise TypeError("an async function needs AsyncClient")
+            return result
+
+        return _run(self._inner.transact(run))
+
+    def lock(self, key: Key, *, ttl: float, wait: float = 0) -> Lock:
+        """Takes a lock for `ttl` seconds. Raises `lock_busy` if another holder still has it after `wait` seconds."""
+        return Lock(_run(self._inner.lock(key, ttl=ttl, wait=wait)))

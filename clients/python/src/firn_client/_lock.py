@@ -1,0 +1,56 @@
+"""A lock is a key whose value is a random ID of its holder. Its token is the version at which the key was created.
+
+The holder is recognized by the value, because a move between shards raises the version.
+"""
+
+from typing import TYPE_CHECKING, Self
+
+from ._errors import FirnError
+from ._transaction import AsyncTransaction
+from ._values import Key
+
+if TYPE_CHECKING:
+    from ._client import AsyncClient
+
+
+class AsyncLock:
+    """A lock that was taken. It does not extend itself, and its methods raise `lock_lost` once it has expired.
+
+    `token` is the fencing token, which is higher for each later holder of the key.
+    """
+
+    def __init__(self, client: "AsyncClient", key: Key, holder: bytes, token: int) -> None:
+        self.token = token
+        self._client = client
+        self._key = key
+        self._holder = holder
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.release()
+
+    async def check(self, transaction: AsyncTransaction) -> None:
+        """Lets a transaction commit only while this lock is held."""
+        if transaction._client._path != self._client._path:
+            raise ValueError("the lock and the transaction are in different namespaces")
+        entry = await transaction.get(self._key)
+        if entry is None or entry.value != self._holder:
+            raise FirnError("lock_lost", f"the lock {self._key!r} is no longer held")
+
+    async def extend(self, ttl: float) -> None:
+        """Makes the lock expire `ttl` seconds from now."""
+
+        async def rewrite(transaction: AsyncTransaction) -> None:
+            await self.check(transaction)
+            transaction.put(self._key, self._holder, ttl=ttl)
+
+        await self._client.transact(rewrite)
+
+    async def release(self) -> None:
+        async def delete(transaction: AsyncTransaction) -> None:
+            await self.check(transaction)
+            transaction.delete(self._key)
+
+        await self._client.transact(delete)

@@ -1,0 +1,113 @@
+/** Atomic batches. The server validates them. */
+
+import { BOUND_KEYS, BOUNDS, type Bounds, type Snapshot } from './range.js';
+import { checkOptions, type Entry, type Key, member, type Value } from './values.js';
+
+const READS = ['get', 'check', 'check_range'];
+
+/** At most one of these. It is evaluated against the state before the batch. */
+export interface Condition {
+  ifAbsent?: true;
+  ifExists?: true;
+  ifVersion?: number;
+}
+
+export interface PutOptions extends Condition {
+  ttlMs?: number;
+}
+
+/** For each operation: the new version if it writes, and the entry if it is an increment or finds a key. */
+export interface BatchResults {
+  versions: (number | undefined)[];
+  results: (Entry | undefined)[];
+}
+
+/** Operations that are applied together or not at all. */
+export class Batch {
+  /** @internal */
+  readonly ops: { op: string; [member: string]: unknown }[] = [];
+
+  put(key: Key, value: Value, { ttlMs, ...condition }: PutOptions = {}): this {
+    const ttl = ttlMs === undefined ? undefined : duration(ttlMs);
+    return this.add('put', key, condition, { ...member('value', value), ttl });
+  }
+
+  delete(key: Key, condition: Condition = {}): this {
+    return this.add('delete', key, condition);
+  }
+
+  /** Reads a key, after the earlier operations of the batch. */
+  get(key: Key, condition: Condition = {}): this {
+    return this.add('get', key, condition);
+  }
+
+  /** Adds to a decimal 64-bit integer, and keeps its TTL. A missing key counts as 0. */
+  increment(key: Key, by: number | bigint = 1, condition: Condition = {}): this {
+    return this.add('increment', key, condition, { by: String(by) });
+  }
+
+  /** Sets the TTL of a key, which must exist. */
+  expire(key: Key, ttlMs: number, condition: Condition = {}): this {
+    return this.add('expire', key, condition, { ttl: duration(ttlMs) });
+  }
+
+  /** Removes the TTL of a key, which must exist. */
+  persist(key: Key, condition: Condition = {}): this {
+    return this.add('persist', key, condition);
+  }
+
+  check(key: Key, condition: Condition): this {
+    return this.add('check', key, condition);
+  }
+
+  /** Requires that the range still has the keys and versions of the snapshot. */
+  checkRange(snapshot: Snapshot): this {
+    for (const fingerprint of snapshot.fingerprints) this.ops.push({ op: 'check_range', fingerprint });
+    return this;
+  }
+
+  /** Deletes a range. Only `{ all: true }` deletes the whole namespace. */
+  deleteRange(range: Bounds | { all: true }): this {
+    if ('all' in range) {
+      if (range.all !== true || Object.keys(range).length > 1) throw new TypeError('all must be true, and alone');
+      this.ops.push({ op: 'delete_range', all: true });
+      return this;
+    }
+    checkOptions(range, BOUNDS);
+    const { prefix, start = '', end } = range;
+    const isBounded = prefix === undefined ? start.length > 0 || end !== undefined : prefix.length > 0;
+    if (!isBounded) {
+      throw new TypeError('the prefix is empty, or the range has no bounds: to delete every key, pass { all: true }');
+    }
+    const op = { op: 'delete_range', include_end: range.includeEnd };
+    for (const name of BOUND_KEYS) {
+      const key = range[name];
+      if (key !== undefined) Object.assign(op, member(name, key));
+    }
+    this.ops.push(op);
+    return this;
+  }
+
+  /** Moves the last operation to another namespace. */
+  inNamespace(name: string): this {
+    this.ops[this.ops.length - 1].ns = name;
+    return this;
+  }
+
+  /** @internal */
+  isReadOnly(): boolean {
+    return this.ops.every(({ op }) => READS.includes(op));
+  }
+
+  private add(op: string, key: Key, condition: Condition, members: object = {}): this {
+    checkOptions(condition, ['ifAbsent', 'ifExists', 'ifVersion']);
+    const { ifAbsent, ifExists, ifVersion } = condition;
+    const conditions = { if_absent: ifAbsent, if_exists: ifExists, if_version: ifVersion };
+    this.ops.push({ op, ...member('key', key), ...members, ...conditions });
+    return this;
+  }
+}
+
+function duration(ms: number): string {
+  return `${Math.ceil(ms)}ms`;
+}

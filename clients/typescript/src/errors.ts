@@ -1,0 +1,36 @@
+/** The errors of calls. Invalid arguments throw a `TypeError` instead, and nothing is sent. */
+
+/** The body of a server's error. */
+export interface Problem {
+  code: string;
+  detail: string;
+  /** The key's current version, after a failed condition. */
+  version?: number;
+  /** The position of the failed operation in its batch. */
+  index?: number;
+  retry_after_ms?: number;
+}
+
+/** A failed call. Nothing was written, unless this is an {@link OutcomeUnknown}. */
+export class FirnError extends Error {
+  constructor(
+    /** The server's error code, or one of `unreachable`, `no_response`, `http_error`, `lock_busy` and `lock_lost`. */
+    readonly code: string,
+    detail: string,
+    readonly problem?: Problem,
+  ) {
+    super(`${detail} (${code})`);
+    this.name = new.target.name;
+  }
+}
+
+/** A condition did not hold. */
+export class ConditionFailed extends FirnError {}
+
+/** No attempt of a write got its result. It may have been applied, or may still be. */
+export class OutcomeUnknown extends FirnError {}
+
+export function errorOf(problem: Problem): FirnError {
+  const kind = problem.code === 'condition_failed' ? ConditionFailed : FirnError;
+  return new kind(problem.code, problem.detail, problem);
+}

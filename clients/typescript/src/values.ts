@@ -1,0 +1,100 @@
+/** Keys, values and entries, and their form in JSON. */
+
+const encoder = new TextEncoder();
+const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
+/** A function takes only so many arguments. */
+const CHUNK_BYTES = 8192;
+
+/** A value that is stored as a JSON document. */
+export class Json {
+  readonly text: string;
+
+  constructor(document: unknown) {
+    this.text = JSON.stringify(document);
+  }
+}
+
+export type Key = string | Uint8Array;
+export type Value = string | Uint8Array | Json;
+
+export interface EntryBody {
+  key?: string;
+  key_b64?: string;
+  value?: string;
+  value_b64?: string;
+  type?: string;
+  version?: number;
+  expires_at_ms?: number;
+}
+
+/** A key with its value. */
+export class Entry {
+  readonly key: Uint8Array;
+  readonly value: Uint8Array;
+  readonly version: number;
+  /** `string`, `json`, or in a range or a watch also that of a collection, such as `hash`. */
+  readonly type: string;
+  readonly expiresAtMs: number | undefined;
+
+  /** @internal */
+  constructor(body: EntryBody) {
+    this.key = readMember(body.key, body.key_b64);
+    this.value = readMember(body.value, body.value_b64);
+    this.version = body.version ?? 0;
+    this.type = body.type === 'ReJSON-RL' ? 'json' : (body.type ?? 'string');
+    this.expiresAtMs = body.expires_at_ms;
+  }
+
+  keyText(): string {
+    return decoder.decode(this.key);
+  }
+
+  text(): string {
+    return decoder.decode(this.value);
+  }
+
+  json<T = unknown>(): T {
+    return JSON.parse(this.text()) as T;
+  }
+}
+
+/** One character for each byte. Such strings sort like the server's keys, and can be the keys of a `Map`. */
+export function toBinary(key: Key): string {
+  const bytes = typeof key === 'string' ? encoder.encode(key) : key;
+  if (!(bytes instanceof Uint8Array)) throw new TypeError('expected a string, a Uint8Array or Json');
+  let binary = '';
+  for (let start = 0; start < bytes.length; start += CHUNK_BYTES) {
+    binary += Reflect.apply(String.fromCharCode, undefined, bytes.subarray(start, start + CHUNK_BYTES));
+  }
+  return binary;
+}
+
+export function fromBinary(binary: string): Uint8Array {
+  const bytes = new Uint8Array(binary.length);
+  for (let index = 0; index < binary.length; index++) bytes[index] = binary.charCodeAt(index);
+  return bytes;
+}
+
+export function toBase64(key: Key): string {
+  return btoa(toBinary(key));
+}
+
+/** Encodes the member `name` or `name_b64`. */
+export function member(name: string, value: Value): Record<string, string> {
+  if (value instanceof Json) return { [name]: value.text, type: 'json' };
+  return typeof value === 'string' ? { [name]: value } : { [`${name}_b64`]: toBase64(value) };
+}
+
+export function readMember(text: string | undefined, base64: string | undefined): Uint8Array {
+  return base64 === undefined ? encoder.encode(text) : fromBinary(atob(base64));
+}
+
+/** A misspelt or missing condition or bound must not turn into none. JSON would turn `NaN` into `null`. */
+export function checkOptions(options: object, allowed: string[]): void {
+  for (const [name, value] of Object.entries(options)) {
+    if (!allowed.includes(name)) throw new TypeError(`unknown option ${name}: use ${allowed.join(', ')}`);
+    if (value === undefined || value === null || (typeof value === 'number' && !Number.isFinite(value))) {
+      throw new TypeError(`${name} is ${value}: pass a value, or leave it out`);
+    }
+  }
+}

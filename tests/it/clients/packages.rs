@@ -1,0 +1,103 @@
+//! Installs the wheel and the npm package into empty projects, and runs their tests there.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use firn_api::http::UserBody;
+use firn_client::blocking::Client;
+use firn_testkit::address::free_address;
+use firn_testkit::certificates::{authority, issue};
+use firn_testkit::process::{Server, TestDir, child};
+
+use super::proxy::Proxy;
+
+const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/packages");
+const PASSWORD: &str = "a long pässword";
+
+/// The two projects. All tests share them.
+pub(crate) struct Projects(PathBuf);
+
+impl Projects {
+    pub(crate) fn install() -> Self {
+        let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        fs::create_dir_all(dir).unwrap();
+        let lock = File::create(dir.join("client-packages.lock")).unwrap();
+        lock.lock().unwrap();
+        // Downloads may take longer than `child` waits.
+        let installed = Command::new("sh")
+            .arg(format!("{SOURCES}/install.sh"))
+            .arg(dir)
+            .output()
+            .unwrap();
+        assert!(installed.status.success(), "{installed:?}");
+        Self(dir.join("client-packages"))
+    }
+
+    pub(crate) fn python(&self) -> Command {
+        let mut python = Command::new(self.0.join("python/bin/python3"));
+        python.current_dir(self.0.join("python"));
+        python
+    }
+
+    pub(crate) fn node(&self) -> Command {
+        let mut node = Command::new("node");
+        node.current_dir(self.0.join("node"));
+        node
+    }
+}
+
+/// Runs a file of tests with a server, a proxy in front of it, and a server with TLS and users.
+fn run_tests(mut program: Command, file: &str) {
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("plain"), &[]);
+    program.env("SERVER", &server.address);
+    program.env("PROXY", &Proxy::start(&server.address).address);
+    program.env("DEAD", free_address());
+
+    let ca = authority(1);
+    let files = issue(test_dir.dir.path(), &ca, &[&ca], "127.0.0.1");
+    let password_file = test_dir.path("password");
+    fs::write(&password_file, PASSWORD).unwrap();
+    let flags = [
+        format!("--tls-cert={}", files.cert.display()),
+        format!("--tls-key={}", files.key.display()),
+        format!("--password-file={}", password_file.display()),
+    ];
+    let secure = Server::start(
+        &test_dir.path("secure"),
+        &flags.each_ref().map(String::as_str),
+    );
+    let url = format!("https://{}", secure.address);
+    let builder = firn_client::Client::builder(&url).ca(ca.pem());
+    let admin = Client::build(builder.user("default", PASSWORD)).unwrap();
+    let reader = UserBody {
+        grants: Some(vec!["read".into()]),
+        new_token: Some("test".into()),
+        ..UserBody::default()
+    };
+    let token = admin.set_user("reader", &reader).unwrap().unwrap();
+    program.env("SECURE", url).env("PASSWORD", PASSWORD);
+    program.env("READER_TOKEN", token);
+    program.env("CA", &files.ca);
+    program.env("NODE_EXTRA_CA_CERTS", &files.ca);
+
+    let output = child::output(program.arg(Path::new(SOURCES).join(file)));
+    println!(
+        "{}",
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
+    );
+    assert!(output.status.success());
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn python() {
+    run_tests(Projects::install().python(), "test_client.py");
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn typescript() {
+    run_tests(Projects::install().node(), "client.test.mjs");
+}
