@@ -13,7 +13,7 @@ use firn_testkit::process::{Server, TestDir, child};
 use super::proxy::Proxy;
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/packages");
-const PASSWORD: &str = "a long pässword";
+const PASSWORD: &str = "a long p\u{e4}ssword";
 
 /// The two projects. All tests share them.
 pub(crate) struct Projects(PathBuf);
