@@ -58,7 +58,7 @@ async fn a_command_runs_again_if_the_cause_of_its_error_has_changed() {
             .finished()
             .await
             .unwrap();
-        let response = job.0.into_answer(receipt).await.unwrap().unwrap();
+        let response = job.0.into_answer(receipt, None).await.unwrap().unwrap();
         assert_eq!(response.reply, reply.as_bytes(), "{commands:?}");
     }
 }
@@ -160,7 +160,12 @@ async fn a_key_that_expires_before_the_commit_is_a_conflict_although_nothing_was
         .await
         .unwrap();
     assert_eq!(
-        job.0.into_answer(receipt).await.unwrap().unwrap().reply,
+        job.0
+            .into_answer(receipt, None)
+            .await
+            .unwrap()
+            .unwrap()
+            .reply,
         b":0\r\n"
     );
 }
