@@ -1,9 +1,10 @@
 /** Atomic batches. The server validates them. */
 
 import { BOUND_KEYS, BOUNDS, type Bounds, type Snapshot } from './range.js';
-import { checkOptions, type Entry, type Key, member, type Value } from './values.js';
+import { checkNames, checkOptions, type Entry, type Key, member, type Value } from './values.js';
 
 const READS = ['get', 'check', 'check_range'];
+const CONDITIONS = ['ifAbsent', 'ifExists', 'ifVersion'];
 
 /** At most one of these. It is evaluated against the state before the batch. */
 export interface Condition {
@@ -27,7 +28,9 @@ export class Batch {
   /** @internal */
   readonly ops: { op: string; [member: string]: unknown }[] = [];
 
-  put(key: Key, value: Value, { ttlMs, ...condition }: PutOptions = {}): this {
+  put(key: Key, value: Value, options: PutOptions = {}): this {
+    checkNames(options, ['ttlMs', ...CONDITIONS]);
+    const { ttlMs, ...condition } = options;
     const ttl = ttlMs === undefined ? undefined : duration(ttlMs);
     return this.add('put', key, condition, { ...member('value', value), ttl });
   }
@@ -43,6 +46,9 @@ export class Batch {
 
   /** Adds to a decimal 64-bit integer, and keeps its TTL. A missing key counts as 0. */
   increment(key: Key, by: number | bigint = 1, condition: Condition = {}): this {
+    if (typeof by === 'number' && !Number.isSafeInteger(by)) {
+      throw new TypeError(`cannot add ${by}: pass an integer, and from 2^53 on a bigint`);
+    }
     return this.add('increment', key, condition, { by: String(by) });
   }
 
@@ -100,8 +106,11 @@ export class Batch {
   }
 
   private add(op: string, key: Key, condition: Condition, members: object = {}): this {
-    checkOptions(condition, ['ifAbsent', 'ifExists', 'ifVersion']);
+    checkOptions(condition, CONDITIONS);
     const { ifAbsent, ifExists, ifVersion } = condition;
+    if ([ifAbsent, ifExists].some((flag) => flag !== undefined && flag !== true)) {
+      throw new TypeError('ifAbsent and ifExists must be true, or left out');
+    }
     const conditions = { if_absent: ifAbsent, if_exists: ifExists, if_version: ifVersion };
     this.ops.push({ op, ...member('key', key), ...members, ...conditions });
     return this;

@@ -5,8 +5,8 @@ import { ConditionFailed, FirnError } from './errors.js';
 import { Lock } from './lock.js';
 import { BOUNDS, type Bounds, filterOf, pages, type RangeOptions, readRange, type Snapshot } from './range.js';
 import { Transaction } from './transaction.js';
-import { Backoff, type Settings, Transport } from './transport.js';
-import { checkOptions, Entry, type EntryBody, type Key, toBase64, type Value } from './values.js';
+import { Backoff, type Settings, Stopwatch, Transport } from './transport.js';
+import { checkNames, checkOptions, Entry, type EntryBody, type Key, toBase64, type Value } from './values.js';
 import { Watch, type WatchOptions } from './watch.js';
 
 interface BatchReply {
@@ -124,7 +124,10 @@ export class Client {
   }
 
   /** Takes a lock for `ttlMs`. Throws `lock_busy` if another holder still has it after `waitMs`. */
-  async lock(key: Key, { ttlMs, waitMs = 0 }: { ttlMs: number; waitMs?: number }): Promise<Lock> {
+  async lock(key: Key, options: { ttlMs: number; waitMs?: number }): Promise<Lock> {
+    checkNames(options, ['ttlMs', 'waitMs']);
+    const { ttlMs, waitMs = 0 } = options;
+    if (typeof waitMs !== 'number' || Number.isNaN(waitMs)) throw new TypeError('waitMs must be a number');
     if (!(ttlMs > 0)) throw new TypeError('a lock needs a positive ttlMs');
     const holder = crypto.randomUUID();
     const backoff = new Backoff(waitMs);
@@ -132,7 +135,11 @@ export class Client {
       // Poll by reading, since the server stores the result of each failed write.
       if (!(await this.get(key))) {
         try {
-          return new Lock(this, key, holder, await this.put(key, holder, { ttlMs, ifAbsent: true }));
+          const stopwatch = new Stopwatch();
+          const lock = new Lock(this, key, holder, await this.put(key, holder, { ttlMs, ifAbsent: true }));
+          // A retry gets the first attempt's result, even if that lock has expired since.
+          if (stopwatch.elapsedMs() >= ttlMs) await this.transact((transaction) => lock.check(transaction));
+          return lock;
         } catch (error) {
           if (!(error instanceof ConditionFailed)) throw error;
         }

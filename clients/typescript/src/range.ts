@@ -7,6 +7,8 @@ import { checkOptions, Entry, type EntryBody, type Key, toBinary } from './value
 
 const PAGE_ENTRIES = 1000;
 const FREE_TIMEOUT_MS = 1000;
+/** A URL has up to 64 KiB, and needs room for the namespace and a token. */
+const LONGEST_QUERY = 60_000;
 export const BOUND_KEYS = ['prefix', 'start', 'end'] as const;
 export const BOUNDS = [...BOUND_KEYS, 'includeEnd'];
 
@@ -62,6 +64,9 @@ export function filterOf(options: Bounds & { keysOnly?: boolean }): string {
   }
   if (options.includeEnd) query += '&include_end=true';
   if (options.keysOnly) query += '&keys_only=true';
+  if (query.length > LONGEST_QUERY) {
+    throw new TypeError(`the bounds take ${query.length} bytes in a URL, of at most ${LONGEST_QUERY}: use shorter ones`);
+  }
   return query;
 }
 

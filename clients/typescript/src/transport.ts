@@ -8,7 +8,7 @@
 
 import { FirnError, OutcomeUnknown } from './errors.js';
 import { Exchange } from './exchange.js';
-import { toBase64 } from './values.js';
+import { checkNames, toBase64 } from './values.js';
 
 const DEFAULT_TIMEOUT_MS = 30_000;
 /** How long one of several addresses may be silent. It doubles with each silent attempt: the request may be slow. */
@@ -47,6 +47,16 @@ export interface Request {
   headers?: Record<string, string>;
 }
 
+/** Uses two clocks: the monotonic one stops while the machine sleeps, and the wall clock may be set back. */
+export class Stopwatch {
+  private readonly monotonic = performance.now();
+  private readonly wall = Date.now();
+
+  elapsedMs(): number {
+    return Math.max(performance.now() - this.monotonic, Date.now() - this.wall);
+  }
+}
+
 /** Waits that double up to a limit, until a deadline. */
 export class Backoff {
   private readonly deadline: number;
@@ -81,6 +91,7 @@ export class Transport {
   readonly #headers: Record<string, string>;
 
   constructor(addresses: string | readonly string[], settings: Settings) {
+    checkNames(settings, ['timeoutMs', 'user', 'password', 'token', 'fetch']);
     const listed = typeof addresses === 'string' ? addresses : addresses.join(',');
     if (listed.includes('@')) throw new TypeError('an address cannot contain credentials: pass user and password');
     this.addresses = listed.split(',').map((address) => baseOf(address.trim()));
@@ -88,6 +99,9 @@ export class Transport {
       throw new TypeError('for TLS, begin each address with https://');
     }
     this.timeoutMs = settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
+    if (typeof this.timeoutMs !== 'number' || !(this.timeoutMs > 0)) {
+      throw new TypeError('timeoutMs must be a number above 0');
+    }
     this.fetch = settings.fetch ?? fetch;
     this.#headers = authorization(settings);
   }
@@ -108,8 +122,8 @@ export class Transport {
   async write<T>(request: Request): Promise<T> {
     const attempts = new Attempts(this, this.current);
     const keyed = { ...request, target: `${request.target}?idempotency_key=${crypto.randomUUID()}` };
-    const startedAt = performance.now();
-    const hadKey = startedAt >= this.keylessUntil;
+    const stopwatch = new Stopwatch();
+    const hadKey = performance.now() >= this.keylessUntil;
     let hasKey = hadKey;
     let inDoubt = false;
     for (;;) {
@@ -125,7 +139,7 @@ export class Transport {
         }
         inDoubt ||= IN_DOUBT.includes(error.code);
         const mayHelp = await attempts.prepareRetry(error, { isPatient: inDoubt });
-        const hasFreshKey = hasKey && performance.now() - startedAt < REPEAT_LIMIT_MS;
+        const hasFreshKey = hasKey && stopwatch.elapsedMs() < REPEAT_LIMIT_MS;
         if (mayHelp && (hasFreshKey || !inDoubt)) continue;
         if (!inDoubt || STORED_RESULTS.includes(error.code)) throw error;
         throw new OutcomeUnknown('outcome_unknown', `the write may have been applied: ${error.message}`);

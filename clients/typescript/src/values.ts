@@ -4,14 +4,22 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 /** A function takes only so many arguments. */
 const CHUNK_BYTES = 8192;
+const LONE_SURROGATE = /\p{Surrogate}/u;
 
 /** A value that is stored as a JSON document. */
 export class Json {
   readonly text: string;
 
   constructor(document: unknown) {
-    this.text = JSON.stringify(document);
+    this.text = JSON.stringify(document, refuseNonFinite);
+    if (this.text === undefined) throw new TypeError(`JSON has no ${typeof document}`);
   }
+}
+
+/** Such a number would become `null`. */
+function refuseNonFinite(_name: string, value: unknown): unknown {
+  if (typeof value === 'number' && !Number.isFinite(value)) throw new TypeError(`JSON has no ${value}`);
+  return value;
 }
 
 export type Key = string | Uint8Array;
@@ -53,6 +61,7 @@ export class Entry {
     return decoder.decode(this.value);
   }
 
+  /** Rounds integers beyond 2^53, as `JSON.parse` does. `text` has all digits. */
   json<T = unknown>(): T {
     return JSON.parse(this.text()) as T;
   }
@@ -60,6 +69,10 @@ export class Entry {
 
 /** One character for each byte. Such strings sort like the server's keys, and can be the keys of a `Map`. */
 export function toBinary(key: Key): string {
+  // Encoding would turn different keys into the same one.
+  if (typeof key === 'string' && LONE_SURROGATE.test(key)) {
+    throw new TypeError('the string has half of a surrogate pair: for other bytes than UTF-8, pass a Uint8Array');
+  }
   const bytes = typeof key === 'string' ? encoder.encode(key) : key;
   if (!(bytes instanceof Uint8Array)) throw new TypeError('expected a string, a Uint8Array or Json');
   let binary = '';
@@ -89,10 +102,18 @@ export function readMember(text: string | undefined, base64: string | undefined)
   return base64 === undefined ? encoder.encode(text) : fromBinary(atob(base64));
 }
 
+/** Refuses unknown options, and a bare value in place of the options. */
+export function checkNames(options: object, allowed: string[]): void {
+  if (typeof options !== 'object') throw new TypeError(`expected an object with options: ${allowed.join(', ')}`);
+  for (const name of Object.keys(options)) {
+    if (!allowed.includes(name)) throw new TypeError(`unknown option ${name}: use ${allowed.join(', ')}`);
+  }
+}
+
 /** A misspelt or missing condition or bound must not turn into none. JSON would turn `NaN` into `null`. */
 export function checkOptions(options: object, allowed: string[]): void {
+  checkNames(options, allowed);
   for (const [name, value] of Object.entries(options)) {
-    if (!allowed.includes(name)) throw new TypeError(`unknown option ${name}: use ${allowed.join(', ')}`);
     if (value === undefined || value === null || (typeof value === 'number' && !Number.isFinite(value))) {
       throw new TypeError(`${name} is ${value}: pass a value, or leave it out`);
     }

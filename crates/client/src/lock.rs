@@ -9,8 +9,9 @@ use firn_api::code::Code;
 use tokio::time::{Instant, sleep};
 
 use crate::backoff::{Backoff, unique_id};
-use crate::client::{Client, Condition, PutOptions};
+use crate::client::{Client, Condition, Entry, PutOptions};
 use crate::error::{Error, ErrorKind, Result};
+use crate::stopwatch::Stopwatch;
 use crate::transaction::Transaction;
 
 /// A lock that was taken. It does not extend itself, and if it is dropped, it stays taken until it expires.
@@ -39,7 +40,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::LockBusy`] after `wait`. Otherwise fails like [`Client::put`].
+    /// [`ErrorKind::LockBusy`] after `wait`, or [`ErrorKind::LockLost`] if the lock has expired before the reply
+    /// arrived. Otherwise fails like [`Client::put`].
     pub async fn lock(&self, key: impl AsRef<[u8]>, ttl: Duration, wait: Duration) -> Result<Lock> {
         let key = key.as_ref().to_vec();
         let holder = unique_id();
@@ -51,14 +53,20 @@ impl Client {
         loop {
             // Poll by reading, since the server stores the result of each failed write.
             if self.get(&key).await?.is_none() {
+                let stopwatch = Stopwatch::start();
                 match self.put_with(&key, holder.clone(), &options).await {
                     Ok(written) => {
-                        return Ok(Lock {
+                        let lock = Lock {
                             client: self.clone(),
                             key,
                             holder,
                             token: written.version,
-                        });
+                        };
+                        // A retry gets the first attempt's result, even if that lock has expired since.
+                        if stopwatch.elapsed() >= ttl {
+                            lock.check_holder(self.get(&lock.key).await?)?;
+                        }
+                        return Ok(lock);
                     }
                     Err(error) if error.code() == Some(Code::ConditionFailed) => {}
                     Err(error) => return Err(error),
@@ -92,7 +100,10 @@ impl Lock {
                 "the lock and the transaction are in different namespaces",
             ));
         }
-        let entry = transaction.get(&self.key).await?;
+        self.check_holder(transaction.get(&self.key).await?)
+    }
+
+    fn check_holder(&self, entry: Option<Entry>) -> Result<()> {
         if entry.is_some_and(|entry| entry.value == self.holder) {
             return Ok(());
         }

@@ -71,10 +71,36 @@ test('no condition or bound is dropped', async () => {
   }
   for (const ifVersion of [undefined, null, NaN]) await assert.rejects(db.delete('a', { ifVersion }), TypeError);
   assert.throws(() => db.namespace('..'), TypeError);
-  await assert.rejects(db.delete('a', { ifExists: false }), { code: 'invalid_argument' });
+  await assert.rejects(db.delete('a', { ifExists: false }), TypeError);
+  await assert.rejects(db.delete('a', 7), TypeError);
+  await assert.rejects(db.put('d', '1', 60_000), TypeError);
   assert.equal(await db.count(), 3);
   await db.deleteRange({ end: 'b', includeEnd: true });
   assert.equal(await keys(db.range()), 'c');
+});
+
+test('no argument is changed or ignored', async () => {
+  assert.throws(() => new Batch().increment('n', 2 ** 62), /bigint/);
+  for (const document of [undefined, { balance: NaN }, [Infinity]]) assert.throws(() => new Json(document), TypeError);
+  for (const settings of [{ timeout: 5 }, { timeoutMs: 0 }, { timeoutMs: NaN }]) {
+    assert.throws(() => new Client(SERVER, settings), TypeError);
+  }
+  for (const wait of [{ wait: 5 }, { waitMs: NaN }]) {
+    await assert.rejects(db.lock('lock', { ttlMs: 600_000, ...wait }), TypeError);
+  }
+  await assert.rejects(db.transact((tx) => tx.put('\ud800', '1')), TypeError);
+  await assert.rejects(db.count({ prefix: 'k'.repeat(65_536) }), /shorter/);
+  await db.put('\u{1f600}', '1');
+  assert.equal(await new Client(SERVER, { timeoutMs: Infinity, token: undefined }).count({ prefix: '\u{1f600}' }), 1);
+});
+
+test('no write is repeated after the machine has slept', async ({ mock }) => {
+  await script('lose');
+  const wakesAt = Date.now() + 600_000;
+  const written = new Client(PROXY).put('a', '1');
+  mock.method(Date, 'now', () => wakesAt);
+  await assert.rejects(written, OutcomeUnknown);
+  assert.equal((await script()).length, 1);
 });
 
 test('a write is applied once', async () => {
@@ -179,6 +205,11 @@ test('a lock excludes and fences', async () => {
   await Promise.all(Array.from({ length: 4 }, appendToken));
   const tokens = (await db.get('tokens')).json();
   assert.deepEqual([tokens.length, tokens], [5, [...new Set(tokens)].sort((a, b) => a - b)]);
+});
+
+test('a lock that expires during retries is not returned', async () => {
+  await script('pass,lose,lose');
+  await assert.rejects(new Client(PROXY).lock('lock', { ttlMs: 1 }), { code: 'lock_lost' });
 });
 
 test('TLS and credentials', async () => {

@@ -1,14 +1,19 @@
 """Tests of the installed wheel. tests/it/clients/packages.rs starts the servers and the proxy."""
 
 import asyncio
+import itertools
 import json
+import multiprocessing
 import os
 import re
 import ssl
+import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from unittest.mock import patch
 
 import httpx
 from firn_client import AsyncClient, Batch, Client, FirnError, Json, OutcomeUnknown
@@ -26,6 +31,16 @@ def script(steps=""):
 
 def keys(entries):
     return b"".join(entry.key for entry in entries).decode()
+
+
+class PortAsCount(BaseHTTPRequestHandler):
+    """Tells a client which connection it has used."""
+
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self):
+        body = json.dumps({"count": self.client_address[1]}).encode()
+        self.wfile.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
 
 
 class Blocking(unittest.TestCase):
@@ -72,11 +87,37 @@ class Blocking(unittest.TestCase):
             self.assertRaises((TypeError, ValueError), self.db.delete_range, **bounds)
         self.assertRaises(TypeError, self.db.delete, "a", if_version=None)
         self.assertRaises(ValueError, self.db.namespace, "..")
-        with self.fails("invalid_argument"):
-            self.db.delete("a", if_exists=False)
+        self.assertRaises(TypeError, self.db.delete, "a", if_exists=False)
         self.assertEqual(self.db.count(), 3)
         self.db.delete_range(end="b", include_end=True)
         self.assertEqual(keys(self.db.range()), "c")
+
+    def test_a_wrong_argument_is_refused(self):
+        self.assertRaises(TypeError, self.db.multi_get, "ab")
+        self.assertRaises(TypeError, self.db.count, prefix=bytearray(b"a"))
+        self.assertRaises(TypeError, self.db.lock, "lock", ttl=None)
+        self.assertRaises(TypeError, self.db.lock("lock", ttl=600).extend, None)
+        self.assertRaisesRegex(ValueError, "shorter", self.db.count, prefix="k" * 65536)
+        for timeout in [0, float("nan")]:
+            self.assertRaises(ValueError, Client, SERVER, timeout=timeout)
+        self.assertEqual(self.connect(SERVER, timeout=float("inf")).count(), 1)
+
+    def test_a_forked_process_has_its_own_connections(self):
+        server = self.enterContext(ThreadingHTTPServer(("127.0.0.1", 0), PortAsCount))
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        self.addCleanup(server.shutdown)
+        db = self.connect(f"127.0.0.1:{server.server_port}")
+        port = db.count()
+        child = multiprocessing.get_context("fork").Process(target=lambda: self.assertNotEqual(db.count(), port))
+        child.start()
+        child.join()
+        self.assertEqual((child.exitcode, db.count()), (0, port))
+
+    def test_no_write_is_repeated_after_the_machine_has_slept(self):
+        script("lose")
+        with patch("time.time", side_effect=itertools.count(step=600)), self.fails("outcome_unknown"):
+            self.connect(PROXY).put("a", "1")
+        self.assertEqual(len(script()), 1)
 
     def test_a_write_is_applied_once(self):
         for case in json.loads(Path(__file__).with_name("retries.json").read_text()):
@@ -179,6 +220,20 @@ class Blocking(unittest.TestCase):
         tokens = self.db.get("tokens").json()
         self.assertEqual((len(tokens), tokens), (5, sorted(set(tokens))))
 
+    def test_a_lock_that_expires_during_retries_is_not_returned(self):
+        script("pass,lose,lose")
+        with self.fails("lock_lost"):
+            self.connect(PROXY).lock("lock", ttl=0.001)
+
+    def test_leaving_a_lock_hides_no_error(self):
+        with self.assertRaises(KeyboardInterrupt), self.db.lock("lock", ttl=600):
+            self.db.delete("lock")
+            raise KeyboardInterrupt
+        with self.fails("lock_lost"), self.db.lock("lock", ttl=600):
+            self.db.delete("lock")
+        with self.db.lock("lock", ttl=600) as lock:
+            lock.release()
+
     def test_tls_and_credentials(self):
         secure = os.environ["SECURE"]
         tls = ssl.create_default_context(cafile=os.environ["CA"])
@@ -209,6 +264,36 @@ class Async(unittest.IsolatedAsyncioTestCase):
             await asyncio.sleep(0)
             await watch.close()
             self.assertEqual(await waiting, "closed")
+
+    async def test_polling_keeps_the_connection_and_the_token(self):
+        script()
+        async with AsyncClient(PROXY) as db, await db.watch(prefix="p") as watch:
+            script()
+            for _ in range(3):
+                with self.assertRaises(TimeoutError):
+                    await asyncio.wait_for(anext(watch), 0.02)
+            self.assertEqual(script(), [])
+            versions = [await db.put("p", value) for value in "12"]
+            self.assertLessEqual(int(watch.token), versions[0])
+            events = await asyncio.gather(anext(watch), anext(watch))
+            self.assertCountEqual([event.version for event in events], versions)
+
+    async def test_polling_hides_no_outage(self):
+        async with AsyncClient(PROXY, timeout=0.2) as db:
+            script("cut outage" + ",close" * 10_000)
+            version = control.put(f"http://{SERVER}/v1/keys/outage").headers["kv-version"]
+            watch = await db.watch(prefix="o", token=version)
+            with self.assertRaisesRegex(FirnError, "no_response"):
+                for _ in range(500):
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(anext(watch), 0.02)
+            script()
+
+    async def test_closing_a_client_ends_its_watches(self):
+        async with AsyncClient(SERVER) as db:
+            watch = await db.watch(prefix="c")
+        with self.assertRaisesRegex(FirnError, "client_closed"):
+            await asyncio.wait_for(anext(watch), 10)
 
     async def test_an_abandoned_range_is_freed(self):
         async with AsyncClient(PROXY) as db:

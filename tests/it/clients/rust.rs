@@ -217,6 +217,14 @@ fn a_watch_resumes() {
 }
 
 #[test]
+fn a_lock_that_expires_during_retries_is_not_returned() {
+    let Setup { proxy, .. } = &Setup::with_keys("");
+    proxy.script("pass,lose");
+    let taken = connect(&[&proxy.address]).lock("lock", Duration::from_millis(1), Duration::ZERO);
+    assert!(matches!(taken.unwrap_err().kind, ErrorKind::LockLost));
+}
+
+#[test]
 fn a_lock_excludes_and_fences() {
     let Setup { db, .. } = &Setup::with_keys("");
     let late = db.lock("lock", HOUR, Duration::ZERO).unwrap();

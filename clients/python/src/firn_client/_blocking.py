@@ -63,8 +63,8 @@ class Lock:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.release()
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        _run(self._inner.__aexit__(kind, error, traceback))
 
     def check(self, transaction: Transaction) -> None:
         """Lets a transaction commit only while this lock is held."""

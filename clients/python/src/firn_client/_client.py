@@ -10,10 +10,10 @@ from urllib.parse import quote
 from ._batch import Batch, BatchResults, Condition
 from ._errors import ConditionFailed, FirnError
 from ._io import AsyncIo, Io
-from ._lock import AsyncLock
+from ._lock import AsyncLock, check_ttl
 from ._range import Bounds, Pages, RangeOptions, Snapshot, query_of, read_range
 from ._transaction import AsyncTransaction
-from ._transport import Backoff, Request, Settings, Transport
+from ._transport import Backoff, Request, Settings, Stopwatch, Transport
 from ._values import Entry, Key, Value, check_options, read_entry, to_base64
 from ._watch import AsyncWatch, WatchOptions
 
@@ -37,7 +37,7 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Closes the connections, which the clients of other namespaces share."""
-        await self._transport.io.close()
+        await self._transport.close()
 
     def namespace(self, name: str) -> Self:
         """A client of another namespace, with the same connections."""
@@ -54,6 +54,8 @@ class AsyncClient:
 
     async def multi_get(self, keys: Iterable[Key]) -> list[Entry | None]:
         """Reads several keys from one snapshot."""
+        if isinstance(keys, str | bytes):
+            raise TypeError("multi_get takes a list of keys: for one key, use get")
         body = {"keys": [{"b64": to_base64(key)} for key in keys]}
         reply = await self._transport.read(Request("POST", f"{self._path}/mget", body))
         return [entry and read_entry(entry) for entry in reply["entries"]]
@@ -132,14 +134,20 @@ class AsyncClient:
 
     async def lock(self, key: Key, *, ttl: float, wait: float = 0) -> AsyncLock:
         """Takes a lock for `ttl` seconds. Raises `lock_busy` if another holder still has it after `wait` seconds."""
+        check_ttl(ttl)
         holder = uuid.uuid4().hex.encode()
         backoff = Backoff(self._transport.io, wait)
         while True:
             # Poll by reading, since the server stores the result of each failed write.
             if await self.get(key) is None:
                 with suppress(ConditionFailed):
+                    stopwatch = Stopwatch()
                     token = await self.put(key, holder, ttl=ttl, if_absent=True)
-                    return AsyncLock(self, key, holder, token)
+                    lock = AsyncLock(self, key, holder, token)
+                    # A retry gets the first attempt's result, even if that lock has expired since.
+                    if stopwatch.elapsed() >= ttl:
+                        await self.transact(lock.check)
+                    return lock
             if backoff.time_left() == 0:
                 raise FirnError("lock_busy", f"another holder has the lock {key!r}")
             await backoff.wait()

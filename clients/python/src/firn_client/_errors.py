@@ -6,8 +6,8 @@ from typing import Any
 class FirnError(Exception):
     """A failed call. Nothing was written, unless this is an `OutcomeUnknown`.
 
-    `code` is the server's error code, or one of `unreachable`, `no_response`, `http_error`, `lock_busy` and
-    `lock_lost`. `problem` has all members of the server's reply, such as `version` and `index`.
+    `code` is the server's error code, or one of `unreachable`, `no_response`, `http_error`, `client_closed`,
+    `lock_busy` and `lock_lost`. `problem` has all members of the server's reply, such as `version` and `index`.
     """
 
     def __init__(self, code: str, detail: str, problem: dict[str, Any] | None = None) -> None:

@@ -1,6 +1,7 @@
 """The two kinds of I/O. The coroutines of `BlockingIo` never suspend, so they need no event loop."""
 
 import asyncio
+import os
 import ssl
 import time
 from collections.abc import Awaitable, Callable
@@ -39,7 +40,17 @@ class AsyncIo:
 
 class BlockingIo:
     def __init__(self, tls: ssl.SSLContext) -> None:
-        self._pool = httpx.HTTPTransport(verify=tls, limits=_LIMITS)
+        self._tls = tls
+        self._pools: dict[int, httpx.HTTPTransport] = {}
+
+    @property
+    def _pool(self) -> httpx.HTTPTransport:
+        """That of this process. Forks that shared a connection would get each other's replies."""
+        process = os.getpid()
+        if process not in self._pools:
+            # Another thread may be first.
+            self._pools.setdefault(process, httpx.HTTPTransport(verify=self._tls, limits=_LIMITS))
+        return self._pools[process]
 
     async def send(self, request: httpx.Request) -> Response:
         response = self._pool.handle_request(request)

@@ -13,6 +13,11 @@ if TYPE_CHECKING:
     from ._client import AsyncClient
 
 
+def check_ttl(ttl: float | None) -> None:
+    if ttl is None:
+        raise TypeError("a lock needs a ttl, in seconds")
+
+
 class AsyncLock:
     """A lock that was taken. It does not extend itself, and its methods raise `lock_lost` once it has expired.
 
@@ -24,12 +29,21 @@ class AsyncLock:
         self._client = client
         self._key = key
         self._holder = holder
+        self._is_released = False
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
-        await self.release()
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._is_released:
+            return
+        try:
+            await self.release()
+        except FirnError as failure:
+            if error is None:
+                raise
+            # The block's own error may be a cancellation, or an unknown outcome.
+            error.add_note(f"releasing the lock failed too: {failure}")
 
     async def check(self, transaction: AsyncTransaction) -> None:
         """Lets a transaction commit only while this lock is held."""
@@ -41,6 +55,7 @@ class AsyncLock:
 
     async def extend(self, ttl: float) -> None:
         """Makes the lock expire `ttl` seconds from now."""
+        check_ttl(ttl)
 
         async def rewrite(transaction: AsyncTransaction) -> None:
             await self.check(transaction)
@@ -54,3 +69,4 @@ class AsyncLock:
             transaction.delete(self._key)
 
         await self._client.transact(delete)
+        self._is_released = True

@@ -12,6 +12,8 @@ from ._values import Entry, Key, check_options, read_entry, to_bytes
 
 _PAGE_ENTRIES = 1000
 _FREE_TIMEOUT_SECONDS = 1.0
+# A URL has up to 64 KiB, and needs room for the address, the namespace and a token.
+_LONGEST_QUERY = 60_000
 
 
 class Bounds(TypedDict, total=False):
@@ -54,7 +56,10 @@ def contains(bounds: Bounds, key: bytes) -> bool:
 
 def query_of(parameters: Mapping[str, object]) -> str:
     given = {name: "true" if value is True else value for name, value in parameters.items() if value is not False}
-    return urlencode(given, quote_via=quote)
+    query = urlencode(given, quote_via=quote)
+    if len(query) > _LONGEST_QUERY:
+        raise ValueError(f"the bounds take {len(query)} bytes in a URL, of at most {_LONGEST_QUERY}: use shorter ones")
+    return query
 
 
 class Pages:

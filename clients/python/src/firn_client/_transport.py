@@ -33,6 +33,8 @@ _KEYLESS_PERIOD = 10.0
 _UNREACHABLE_ROUNDS = 5
 _FIRST_BACKOFF = 0.01
 _LONGEST_BACKOFF = 0.5
+# A socket refuses an infinite timeout.
+_LONGEST_SILENCE = 86_400.0
 
 _IN_DOUBT = {"no_response", "outcome_unknown", "deadline_exceeded"}
 _FAIL_OVER = _IN_DOUBT | {"unreachable", "shutting_down", "no_leader", "not_leader", "wrong_shard"}
@@ -59,6 +61,17 @@ class Request:
     target: str
     body: object = None
     headers: dict[str, str] = field(default_factory=dict)
+
+
+class Stopwatch:
+    """Uses two clocks: the monotonic one stops while the machine sleeps, and the wall clock may be set back."""
+
+    def __init__(self) -> None:
+        self._monotonic = time.monotonic()
+        self._wall = time.time()
+
+    def elapsed(self) -> float:
+        return max(time.monotonic() - self._monotonic, time.time() - self._wall)
 
 
 class Backoff:
@@ -96,9 +109,16 @@ class Transport:
         tls = ssl.create_default_context() if any(secure) else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.io = io(settings.get("tls", tls))
         self.timeout = settings.get("timeout", _DEFAULT_TIMEOUT)
+        if not self.timeout > 0:
+            raise ValueError("timeout must be more than 0 seconds")
         self.current = 0
         self._headers = _authorization(settings)
         self._keyless_until = 0.0
+        self._is_closed = False
+
+    async def close(self) -> None:
+        self._is_closed = True
+        await self.io.close()
 
     async def read(self, request: Request) -> Any:
         """Sends a request that is safe to repeat, and returns the JSON of its reply."""
@@ -114,8 +134,8 @@ class Transport:
         """Sends a request, which has no query, so that it is applied at most once."""
         attempts = Attempts(self, self.current)
         keyed = replace(request, target=f"{request.target}?idempotency_key={uuid.uuid4().hex}")
-        started_at = time.monotonic()
-        had_key = has_key = started_at >= self._keyless_until
+        stopwatch = Stopwatch()
+        had_key = has_key = time.monotonic() >= self._keyless_until
         in_doubt = False
         while True:
             try:
@@ -126,7 +146,7 @@ class Transport:
                     continue
                 in_doubt = in_doubt or error.code in _IN_DOUBT
                 may_help = await attempts.prepare_retry(error, is_patient=in_doubt)
-                has_fresh_key = has_key and time.monotonic() - started_at < _REPEAT_LIMIT
+                has_fresh_key = has_key and stopwatch.elapsed() < _REPEAT_LIMIT
                 if may_help and (has_fresh_key or not in_doubt):
                     continue
                 if in_doubt and error.code not in _STORED_RESULTS:
@@ -138,8 +158,10 @@ class Transport:
 
     async def open(self, address: int, request: Request, silence_limit: float) -> Response:
         """Sends a request once. Returns when the headers of a successful response have arrived."""
+        if self._is_closed:
+            raise FirnError("client_closed", "the client was closed")
         base = self.addresses[address]
-        timeout = httpx.Timeout(silence_limit)
+        timeout = httpx.Timeout(min(silence_limit, _LONGEST_SILENCE))
         if len(self.addresses) > 1:
             timeout.connect = min(silence_limit, _SILENCE_LIMIT)
         sent = httpx.Request(

@@ -78,3 +78,7 @@ def check_options(options: Mapping[str, object], allowed: Collection[str]) -> No
             raise TypeError(f"unknown option {name}: use {', '.join(allowed)}")
         if value is None:
             raise TypeError(f"{name} is None: pass a value, or leave it out")
+        if name in ("if_absent", "if_exists") and value is not True:
+            raise TypeError(f"{name} is {value!r}: pass True, or leave it out")
+        if name in ("prefix", "start", "end") and not isinstance(value, str | bytes):
+            raise TypeError(f"{name} must be str or bytes, not {type(value).__name__}")

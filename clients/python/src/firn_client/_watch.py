@@ -1,11 +1,12 @@
 """A watch that resumes. Its token always stands directly after the last event that it has returned."""
 
+import asyncio
 import json
 from dataclasses import dataclass
 from typing import Any, Self
 
 from ._errors import FirnError, error_of
-from ._io import Response
+from ._io import BlockingIo, Response
 from ._range import Bounds, query_of
 from ._transport import Attempts, Request, Transport, network_errors
 from ._values import read_member, read_type
@@ -55,13 +56,15 @@ class AsyncWatch:
         self._response: Response | None = None
         self._buffer = bytearray()
         self._is_closed = False
+        self._reading: asyncio.Task[dict[str, Any]] | None = None
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Event:
         while not self._is_closed:
-            line = await self._advance(has_begun=True)
+            line = await self._next_line()
+            self._move_past(line)
             if line.get("op") in _OPS:
                 return Event(
                     op=line["op"],
@@ -83,11 +86,29 @@ class AsyncWatch:
 
     async def close(self) -> None:
         self._is_closed = True
+        if self._reading:
+            self._reading.cancel()
+            await asyncio.gather(self._reading, return_exceptions=True)
         await self._disconnect()
 
     async def _begin(self) -> Self:
         await self._advance(has_begun=False)
         return self
+
+    async def _next_line(self) -> dict[str, Any]:
+        """Waits in a task that outlasts a cancelled call. Otherwise polling would restart all timeouts."""
+        if self._reading is None:
+            has_event = self._buffer.startswith(b'{"op"') and b"\n" in self._buffer
+            if isinstance(self._transport.io, BlockingIo) or (self._response and has_event):
+                return await self._advance(has_begun=True)
+            self._reading = asyncio.create_task(self._advance(has_begun=True))
+        reading = self._reading
+        await asyncio.wait([reading])
+        # An overlapping call may have taken the line.
+        if self._is_closed or self._reading is not reading:
+            return {}
+        self._reading = None
+        return reading.result()
 
     async def _advance(self, has_begun: bool) -> dict[str, Any]:
         """Connects if necessary. Once the watch has begun, also reads a line."""
@@ -97,9 +118,7 @@ class AsyncWatch:
                 response = self._response or await self._connect()
                 return await self._read_line(response) if has_begun else {}
             except BaseException as error:
-                # Move on after a cancellation too, or a caller's short timeouts would hide a silent node.
                 attempts = attempts or Attempts(self._transport, self._address)
-                self._address = (self._address + 1) % len(self._transport.addresses)
                 await self._disconnect()
                 if not isinstance(error, FirnError):
                     raise
@@ -118,7 +137,7 @@ class AsyncWatch:
         if self._is_closed:
             raise FirnError("no_response", "the watch was closed")
         # The first line only reports the start.
-        await self._read_line(response)
+        self._move_past(await self._read_line(response))
         return response
 
     async def _disconnect(self) -> None:
@@ -141,11 +160,14 @@ class AsyncWatch:
         del self._buffer[: end + 1]
         if "error" in line:
             raise error_of(line["error"])
+        if line.get("end"):
+            self._move_past(line)
+            raise FirnError("shutting_down", f"{base} ended the watch")
+        return line
+
+    def _move_past(self, line: dict[str, Any]) -> None:
         version = line.get("version", line.get("progress"))
         if version is not None:
             self.token = line.get("token", str(version + 1))
         if "progress" in line:
             self.unreachable_shards = line.get("unreachable_shards", [])
-        if line.get("end"):
-            raise FirnError("shutting_down", f"{base} ended the watch")
-        return line

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::{Backoff, unique_id, with_jitter};
 use crate::error::{Error, ErrorKind, Result};
+use crate::stopwatch::Stopwatch;
 use crate::transport::{
     ApiRequest, ApiResponse, AttemptError, AttemptPlan, Transport, read, read_unless_silent,
     timeout_error,
@@ -78,6 +79,7 @@ struct Attempts<'a> {
     call: ApiRequest,
     /// Where the idempotency key begins in the target, if it has one.
     key_offset: Option<usize>,
+    key_age: Stopwatch,
     was_key_refused: bool,
     address: usize,
     /// The number of addresses that may serve the call.
@@ -116,6 +118,7 @@ impl<'a> Attempts<'a> {
             transport,
             call,
             key_offset,
+            key_age: Stopwatch::start(),
             was_key_refused: false,
             address: transport.current_address(),
             candidates,
@@ -139,7 +142,7 @@ impl<'a> Attempts<'a> {
 
     /// Whether the call may be sent again, after `delay`, although an attempt may have been applied.
     fn is_repeatable_after(&self, delay: Duration) -> bool {
-        let age = self.started_at.elapsed().saturating_add(delay);
+        let age = self.key_age.elapsed().saturating_add(delay);
         let has_fresh_key = self.key_offset.is_some() && age < REPEAT_LIMIT;
         self.call.idempotent || has_fresh_key || self.may_apply_twice()
     }
@@ -148,17 +151,22 @@ impl<'a> Attempts<'a> {
         self.call.unconditional_write && self.transport.settings.repeat_writes
     }
 
-    /// Begins an attempt.
-    fn plan(&mut self) -> AttemptPlan {
+    /// Begins an attempt, unless the process has paused for so long that a write may no longer be repeated.
+    fn plan(&mut self) -> Result<AttemptPlan> {
+        if let Some(error) = &self.in_doubt
+            && !self.is_repeatable_after(Duration::ZERO)
+        {
+            return Err(error.clone());
+        }
         self.attempted_at = Instant::now();
         let is_last = self.retries_left == 0 && self.failed_in_round + 1 >= self.candidates;
         let may_be_repeated = !is_last && self.is_repeatable_after(self.silence_limit);
         let fails_over = may_be_repeated && self.candidates > 1;
-        AttemptPlan {
+        Ok(AttemptPlan {
             address: self.address,
             silence_limit: fails_over.then_some(self.silence_limit),
             may_be_repeated,
-        }
+        })
     }
 
     fn deadline_error(&self) -> AttemptError {
@@ -267,7 +275,7 @@ impl Transport {
     pub(crate) async fn call(&self, call: ApiRequest) -> Result<ApiResponse> {
         let mut attempts = Attempts::new(self, call);
         loop {
-            let plan = attempts.plan();
+            let plan = attempts.plan()?;
             let outcome = timeout(attempts.time_left(), self.call_once(&attempts.call, plan)).await;
             match outcome.unwrap_or_else(|_| Err(attempts.deadline_error())) {
                 Ok(response) => {
@@ -303,7 +311,7 @@ impl Transport {
     pub(crate) async fn open_with_retries(&self, call: ApiRequest) -> Result<Incoming> {
         let mut attempts = Attempts::new(self, call);
         loop {
-            let plan = attempts.plan();
+            let plan = attempts.plan()?;
             let outcome = timeout(attempts.time_left(), self.send(&attempts.call, plan)).await;
             match outcome.unwrap_or_else(|_| Err(attempts.deadline_error())) {
                 Ok(response) => return Ok(response.into_body()),
@@ -325,5 +333,22 @@ impl Transport {
             may_be_repeated: true,
         };
         Ok(self.send(call, plan).await?.into_body())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_write_is_repeated_after_the_machine_has_slept() {
+        let client = crate::Client::connect("127.0.0.1:1").unwrap();
+        let call = ApiRequest::write(http::Method::POST, "/v1/batch".into());
+        let mut attempts = Attempts::new(client.transport(), call);
+        let lost = Error::new(ErrorKind::Unknown, "lost");
+        attempts.record_failure(lost.into()).unwrap();
+        attempts.plan().unwrap();
+        attempts.key_age.pretend_to_sleep(REPEAT_LIMIT * 2);
+        assert_eq!(attempts.plan().unwrap_err().detail, "lost");
     }
 }

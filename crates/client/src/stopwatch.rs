@@ -1,0 +1,32 @@
+//! Measures the age of something that expires on the server.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
+
+/// Uses two clocks: the monotonic one stops while the machine sleeps, and the wall clock may be set back.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stopwatch {
+    monotonic: Instant,
+    wall: SystemTime,
+}
+
+impl Stopwatch {
+    #[expect(clippy::disallowed_methods, reason = "the client has no firn_io")]
+    pub(crate) fn start() -> Self {
+        Self {
+            monotonic: Instant::now(),
+            wall: SystemTime::now(),
+        }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        let wall = self.wall.elapsed().unwrap_or_default();
+        self.monotonic.elapsed().max(wall)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn pretend_to_sleep(&mut self, time: Duration) {
+        self.wall -= time;
+    }
+}
