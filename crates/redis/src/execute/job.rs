@@ -219,6 +219,7 @@ impl CommandJob {
             if let Some(first) = row.look_up(context, request)? {
                 return Ok(Some(first));
             }
+            request.require_room(context.redis())?;
             self.run.stores_result = true;
         }
         for watched in &request.watched {
@@ -304,7 +305,7 @@ impl CommandJob {
             }
             done?;
             if request.result_slot.is_some() {
-                stored_result::check_size(context.out.bytes.len() - reply_at)?;
+                stored_result::admit_reply(context.redis(), context.out.bytes.len() - reply_at)?;
             }
             if is_from_other_shard {
                 check_remote_reply(context, reply_at)

@@ -14,6 +14,7 @@ use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
 use crate::request::{AttemptResult, CommandRequest, CommandResponse};
 use crate::state::Redis;
+use crate::state::result_quota::SMALL_REPLY_BYTES;
 use crate::wire;
 
 /// The codes of error replies that depend on the server's state, and not on the data.
@@ -97,10 +98,35 @@ impl ResultRow {
     }
 }
 
-/// Fails a step whose reply is too large to store.
-pub(super) fn check_size(reply_bytes: usize) -> CommandResult {
-    if reply_bytes <= MAX_RESULT_BYTES {
+impl CommandRequest {
+    /// Refuses a request that adds data to a full store. With an idempotency key, its job asks after it has found no
+    /// result.
+    ///
+    /// # Errors
+    /// As [`Redis::require_room`].
+    pub fn require_room(&self, redis: &Redis) -> Result<()> {
+        if let Some(batch) = &self.batch {
+            return batch.require_room(redis);
+        }
+        let mut commands = self.commands.commands().filter_map(|(command, _)| command);
+        if commands.any(|command| command.is("denyoom")) {
+            redis.require_room()?;
+        }
+        Ok(())
+    }
+}
+
+/// Fails a step whose reply is too large to store, or for which there is no room.
+pub(super) fn admit_reply(redis: &Redis, reply_bytes: usize) -> CommandResult {
+    if reply_bytes <= SMALL_REPLY_BYTES {
         return Ok(());
+    }
+    if reply_bytes <= MAX_RESULT_BYTES {
+        let now = redis.store.clock().monotonic();
+        let store_limit = redis.maxmemory().bytes();
+        return Ok(redis
+            .result_quota
+            .charge(reply_bytes as u64, store_limit, now)?);
     }
     let name = "the limit for the reply to a write with an idempotency key";
     let mut error = Error::limit(

@@ -7,7 +7,7 @@ mod run;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_engine::{Condition as EngineCondition, Durability, SeqNo};
+use firn_engine::{Condition as EngineCondition, DEFAULT_NAMESPACE, SeqNo};
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::{wire_enum, wire_struct};
 use firn_store::error::{Error, Result};
@@ -17,6 +17,7 @@ use firn_store::idempotency::RequestHash;
 use firn_store::range::Range;
 
 use crate::pubsub::event::notify;
+use crate::state::Redis;
 
 /// Room for the description of a put, from which its hash is computed.
 const TYPICAL_DESCRIPTION_BYTES: usize = 128;
@@ -318,6 +319,32 @@ impl KvBatch {
         self.ops.iter().find(|op| op.action.writes())
     }
 
+    /// The namespace and the key beside which its result is stored, if it writes.
+    ///
+    /// A namespace that is dropped and created again has other owners, which lack its results. So a batch whose writes
+    /// could outlive that of its first key uses the default namespace, which cannot be dropped.
+    pub fn result_anchor(&self) -> Option<(&str, &[u8])> {
+        let mut writes = self.ops.iter().filter(|op| op.action.writes());
+        let first = writes.next()?;
+        let namespace = self.namespace_of(first);
+        if writes.all(|op| self.namespace_of(op) == namespace) {
+            Some((namespace, first.first_key()))
+        } else {
+            Some((DEFAULT_NAMESPACE, first.first_key()))
+        }
+    }
+
+    /// Refuses a batch that adds data to a full store.
+    ///
+    /// # Errors
+    /// As [`Redis::require_room`].
+    pub fn require_room(&self, redis: &Redis) -> Result<()> {
+        if self.ops.iter().any(|op| op.action.adds_data()) {
+            redis.require_room()?;
+        }
+        Ok(())
+    }
+
     /// Whether it writes, and needs no read to do so.
     pub fn is_plain(&self) -> bool {
         let is_plain = |op: &Op| {
@@ -341,13 +368,19 @@ impl KvBatch {
         self.ops.iter().map(size).sum()
     }
 
-    /// A hash that is the same for each repeat of the request, in any protocol.
-    pub fn hash(&self, durability: Durability) -> RequestHash {
+    /// A hash that is the same for each repeat of the request, in any protocol and with any settings.
+    pub fn hash(&self) -> RequestHash {
+        Self::hash_of(&self.namespace, &self.ops)
+    }
+
+    /// The [hash](Self::hash) of a batch with these members.
+    pub fn hash_of(namespace: &str, ops: &[Op]) -> RequestHash {
         let mut description = Vec::with_capacity(TYPICAL_DESCRIPTION_BYTES);
-        (durability == Durability::Sync).put(&mut description);
-        for op in &self.ops {
-            let namespace = op.namespace.as_ref().unwrap_or(&self.namespace);
-            namespace.put(&mut description);
+        description.extend_from_slice(b"batch");
+        for op in ops {
+            let namespace = op.namespace.as_deref().unwrap_or(namespace);
+            (namespace.len() as u64).put(&mut description);
+            description.extend_from_slice(namespace.as_bytes());
             op.key.put(&mut description);
             op.condition.put(&mut description);
             op.action.outline().put(&mut description);
@@ -411,7 +444,7 @@ mod tests {
     fn the_hash_ignores_only_the_time_at_which_a_ttl_arrives() {
         let hash = |key, value: &'static str, expiry| {
             let value = value.into();
-            batch(key, Action::Put { value, expiry }).hash(Durability::Sync)
+            batch(key, Action::Put { value, expiry }).hash()
         };
         let ttl = Some(Expiry::after(5, 100));
         let first = hash("k", "v", ttl);

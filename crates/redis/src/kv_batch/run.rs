@@ -146,6 +146,7 @@ fn check_range(context: &Context, range: &Range, expected: EntryHash) -> Command
 fn apply(context: &mut Context, op: &Op, index: u32) -> CommandResult {
     let key = &op.key[..];
     match &op.action {
+        Action::Put { expiry, .. } if has_passed(context, *expiry) => delete(context, key),
         Action::Put { value, expiry } => put(context, key, value, *expiry),
         Action::PutDocument {
             value,
@@ -155,7 +156,11 @@ fn apply(context: &mut Context, op: &Op, index: u32) -> CommandResult {
             if *only_over_document && !holds_document(context, key)? {
                 return put(context, key, value, *expiry);
             }
-            put_document(context, key, value, *expiry)
+            put_document(context, key, value, *expiry)?;
+            if has_passed(context, *expiry) {
+                return delete(context, key);
+            }
+            Ok(())
         }
         Action::Delete => delete(context, key),
         Action::DeleteRange { range } => {
@@ -170,6 +175,11 @@ fn apply(context: &mut Context, op: &Op, index: u32) -> CommandResult {
         Action::Get => get(context, key, index),
         Action::Check | Action::CheckRange { .. } => Ok(()),
     }
+}
+
+/// Whether an expiry names a time that has passed.
+fn has_passed(context: &mut Context, expiry: Option<Expiry>) -> bool {
+    expiry.is_some_and(|expiry| expiry.ttl_ms.is_none() && expiry.at_ms <= context.time_ms())
 }
 
 fn put(context: &mut Context, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> CommandResult {
@@ -234,10 +244,7 @@ fn set_expiry(context: &mut Context, key: &[u8], expiry: Option<Expiry>) -> Comm
         return Err(Condition::failure(None).into());
     };
     match expiry {
-        Some(Expiry {
-            at_ms,
-            ttl_ms: None,
-        }) if at_ms <= context.time_ms() => {
+        Some(_) if has_passed(context, expiry) => {
             context.delete_found(key, &found)?;
             context.event(notify::GENERIC, "del", key);
         }
@@ -247,7 +254,9 @@ fn set_expiry(context: &mut Context, key: &[u8], expiry: Option<Expiry>) -> Comm
         }
         None => {
             context.set_expiry(key, None)?;
-            context.event(notify::GENERIC, "persist", key);
+            if found.expiry.is_some() {
+                context.event(notify::GENERIC, "persist", key);
+            }
         }
     }
     Ok(())

@@ -5,6 +5,7 @@ pub mod key_counts;
 pub mod keyspace;
 pub mod maxmemory;
 pub mod parameters;
+pub(crate) mod result_quota;
 pub mod script_registry;
 
 use std::fmt;
@@ -28,6 +29,7 @@ use crate::state::key_counts::KeyCounts;
 use crate::state::key_counts::summary::Summaries;
 use crate::state::maxmemory::MaxMemory;
 use crate::state::parameters::Parameters;
+use crate::state::result_quota::ResultQuota;
 use crate::state::script_registry::Scripts;
 use crate::storage::rank_index::NodeCache;
 use crate::syntax::databases::{DATABASES, MAX_DATABASES, database_among};
@@ -55,6 +57,7 @@ pub struct Redis {
     database_count: AtomicUsize,
     parameters: Parameters,
     max_memory: MaxMemory,
+    pub(crate) result_quota: ResultQuota,
     scripts: Scripts,
     /// Set if the server has a front end for pub/sub.
     pub subscribers: OnceLock<Box<dyn Subscribers>>,
@@ -88,6 +91,7 @@ impl Redis {
             database_count: AtomicUsize::new(DATABASES),
             parameters: Parameters::default(),
             max_memory: MaxMemory::default(),
+            result_quota: ResultQuota::default(),
             scripts: Scripts::default(),
             subscribers: OnceLock::new(),
             notify_flags: AtomicU32::new(0),

@@ -8,10 +8,12 @@ use firn_service::DEFAULT_NAMESPACE;
 use firn_service::access::Right;
 use firn_service::error::{Error, Result};
 use http::header::CONTENT_TYPE;
+use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
 
 use crate::http::body::{ReplyBody, Upload, receive};
 use crate::http::query::Params;
+use crate::http::write_headers::refuse_conditions;
 use crate::http::{Reply, RequestHandler, empty, json};
 use crate::telemetry::shard_health;
 
@@ -26,11 +28,10 @@ pub(crate) async fn namespaces(frontend: &RequestHandler, query: Option<&str>) -
 pub(crate) async fn namespace(
     frontend: &RequestHandler,
     name: &str,
-    method: &Method,
-    query: Option<&str>,
+    parts: &Parts,
 ) -> Result<Reply> {
-    Params::parse(query, &[])?;
-    match *method {
+    Params::parse(parts.uri.query(), &[])?;
+    match parts.method {
         Method::PUT => {
             let created = frontend.service.create_namespace(name).await?;
             Ok(empty(if created {
@@ -40,6 +41,7 @@ pub(crate) async fn namespace(
             }))
         }
         Method::DELETE => {
+            refuse_conditions(&parts.headers)?;
             frontend.service.drop_namespace(name).await?;
             Ok(empty(StatusCode::NO_CONTENT))
         }

@@ -235,9 +235,7 @@ impl RequestHandler {
             }
             Target::Snapshot { id } => range::release(self, id, query).await,
             Target::Namespaces => admin::namespaces(self, query).await,
-            Target::Namespace { ns } => {
-                admin::namespace(self, &namespace(Some(ns))?, &parts.method, query).await
-            }
+            Target::Namespace { ns } => admin::namespace(self, &namespace(Some(ns))?, parts).await,
             Target::Flush => admin::flush(self, query).await,
             Target::Compact => match parts.method {
                 Method::POST => admin::compact(self, query).await,

@@ -207,6 +207,31 @@ impl Service {
             .collect())
     }
 
+    /// Whether each key exists, with a value of any type. Checks no permission.
+    pub(super) async fn keys_exist(&self, namespace: &str, keys: &[Bytes]) -> Result<Vec<bool>> {
+        let consistency = Consistency::Linearizable;
+        if !self.store().is_sharded() {
+            let is_point_read = keys.len() == 1;
+            let keys: Arc<[Bytes]> = keys.into();
+            let work = move |_: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
+                let exists = |key: &Bytes| {
+                    let found = db.get_entry(ns, key)?;
+                    first.record(found.as_ref().and_then(|entry| entry.expires_at_ms));
+                    Ok(found.is_some())
+                };
+                keys.iter().map(exists).collect()
+            };
+            let read = self.read_consistently(namespace, consistency, is_point_read, work);
+            let found = read.await;
+            if !self.store().is_sharded() {
+                return found;
+            }
+        }
+        let scanner = &self.shards().scanner;
+        let read = scanner.read_metadata_over_shards(namespace, keys.to_vec(), consistency);
+        Ok(Box::pin(read).await?.iter().map(Option::is_some).collect())
+    }
+
     /// Runs `work` on a state that satisfies `consistency`. `inline` marks a point read, which is first tried on this
     /// thread. `work` records the deadlines of the keys that it finds, and runs again if one is overdue.
     async fn read_consistently<T, F>(
@@ -341,6 +366,15 @@ impl Service {
             action,
             condition: write.condition,
         };
+        let durability = self.store().effective_durability(write.durability);
+        if let Some(key) = options.idempotency_key
+            && let Some(version) = self.try_put_once(namespace, &op, durability, key).await?
+        {
+            return Ok(Written {
+                version,
+                durability,
+            });
+        }
         let done = self
             .apply_one(namespace, op, write.durability, options.idempotency_key)
             .await?;

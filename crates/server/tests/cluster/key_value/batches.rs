@@ -1,7 +1,7 @@
 //! Batches that read, increment, check ranges, change expiries and write documents.
 
 use firn_testkit::http::Reply;
-use firn_testkit::server::{At, Store, basic};
+use firn_testkit::server::{At, Running, Store, basic};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -285,4 +285,57 @@ async fn through_a_follower() {
 #[tokio::test(flavor = "multi_thread")]
 async fn over_shards() {
     check_batches(Store::split_at_m([1, 1]).await, (0, 0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_does_not_see_its_own_expired_put() {
+    let store = single_server().await;
+    for value_type in ["string", "json"] {
+        let ops = json!([
+            { "op": "put", "key": "k", "value": "1", "type": value_type, "expires_at_ms": 5 },
+            { "op": "get", "key": "k" },
+        ]);
+        assert_eq!(
+            Node(&store, (0, 0)).apply(ops).await["results"],
+            json!([null, null])
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notifications_change_neither_the_limits_nor_the_versions_of_plain_writes() {
+    let server = Running::start_with(|config| {
+        config.notify_keyspace_events = "KEAn".into();
+        config.limits.value_bytes = 4 << 20;
+        config.limits.body_bytes = 4 << 20;
+        config.limits.inflight_bytes = 8 << 20;
+    })
+    .await;
+    let large = vec![b'x'; 4 << 20];
+    assert_eq!(server.put("/v1/keys/large", &large).await.status, 204);
+    let keeps_type = [("if-match", "*"), ("content-type", "application/json")];
+    assert_eq!(
+        server
+            .send("PUT", "/v1/keys/large", &keeps_type, &large)
+            .await
+            .status,
+        204
+    );
+    let outdated = [("if-match", "\"1\""), keeps_type[1]];
+    assert_eq!(
+        server
+            .send("PUT", "/v1/keys/large", &outdated, &large[..1 << 19])
+            .await
+            .status,
+        412
+    );
+
+    let put = json!({ "op": "put", "key": "k", "value": "" });
+    let body = json!({ "ops": [put, { "op": "delete", "key": "k" }, put] }).to_string();
+    for _ in 0..2 {
+        let reply = server
+            .send("POST", "/v1/batch?idempotency_key=k", &[], body.as_bytes())
+            .await;
+        assert_eq!(reply.json()["versions"], json!([3, 4, 5]));
+    }
 }

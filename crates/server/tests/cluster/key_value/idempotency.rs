@@ -179,3 +179,94 @@ async fn a_result_is_shared_with_grpc_is_limited_and_expires() {
         "2"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_put_is_the_same_request_as_its_batch_at_any_durability() {
+    let mut store = single_server().await;
+    let node = Node(&store, (0, 0));
+    let first = node
+        .send("PUT", "/v1/keys/a?durability=buffered", &[(KEY, "k")], "1")
+        .await;
+    let ops = json!([{ "op": "put", "key": "a", "value": "1" }]);
+    let version = node.batch(&[(KEY, "k")], ops).await.json()["versions"][0].to_string();
+    assert_eq!(first.header("kv-version"), Some(version.as_str()));
+
+    let missing = node
+        .send("PUT", "/v1/ns/none/keys/a", &[(KEY, "k")], "1")
+        .await;
+    missing.problem(404, "namespace_not_found");
+    store.require_login().await;
+    store.create_user("reader", &["read"]).await;
+    let headers = [(KEY, "k"), ("authorization", &basic("reader"))];
+    assert_eq!(
+        store
+            .send((0, 0), "PUT", "/v1/keys/a", &headers, b"2")
+            .await
+            .status,
+        403
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_result_outlives_the_namespace_of_its_first_key() {
+    let store = Store::split_at_m([1, 1]).await;
+    let node = Node(&store, (0, 0));
+    assert_eq!(node.send("PUT", "/v1/ns/t", &[], "").await.status, 201);
+    store.move_range("t", "", "", 1).await;
+    let ops =
+        json!([{ "op": "increment", "key": "a", "ns": "t" }, { "op": "increment", "key": "paid" }]);
+    let first = node.batch(&[(KEY, "k")], ops.clone()).await.json();
+    let guarded = node
+        .send("DELETE", "/v1/ns/t", &[("if-match", "\"7\"")], "")
+        .await;
+    node.send("DELETE", "/v1/ns/t", &[], "").await;
+    assert_eq!(node.send("PUT", "/v1/ns/t", &[], "").await.status, 201);
+    assert_eq!(node.batch(&[(KEY, "k")], ops).await.json(), first);
+    assert_eq!(node.entry("paid").await["value"], "1");
+    guarded.problem(400, "invalid_argument");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_store_answers_repeats_and_refuses_new_data() {
+    let store = single_server().await;
+    let node = Node(&store, (0, 0));
+    let first = write_all(&store).await;
+    store.core((0, 0)).redis().maxmemory().configure(1);
+    assert_repeats_change_nothing(&store, &first).await;
+    for headers in [&[(KEY, "new")][..], &[]] {
+        node.send("PUT", "/v1/keys/n", headers, "1")
+            .await
+            .problem(507, "disk_full");
+        let ops = json!([{ "op": "increment", "key": "n" }]);
+        node.batch(headers, ops).await.problem(507, "disk_full");
+        node.send("POST", "/v1/command", headers, r#"["SET","n","1"]"#)
+            .await
+            .problem(507, "disk_full");
+        assert_eq!(
+            node.send("DELETE", "/v1/keys/a", headers, "").await.status,
+            204
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_replies_take_at_most_a_quarter_of_a_limited_store() {
+    let server = Running::start_with(|config| config.store_bytes = 32 << 20).await;
+    server.put("/v1/keys/large", &vec![b'x'; 1_000_000]).await;
+    let body = br#"{"ops":[{"op":"get","key":"large"},{"op":"delete","key":"none"}]}"#;
+    let mut statuses = Vec::new();
+    for key in (0..9).chain([0]) {
+        let reply = server
+            .send("POST", "/v1/batch", &[(KEY, &key.to_string())], body)
+            .await;
+        statuses.push(reply.status);
+    }
+    assert_eq!(statuses[7..], [200, 503, 200]);
+    assert_eq!(
+        server
+            .send("PUT", "/v1/keys/a", &[(KEY, "small")], b"1")
+            .await
+            .status,
+        204
+    );
+}

@@ -2,12 +2,13 @@
 //!
 //! | A batch that | Is |
 //! |---|---|
-//! | has only blind writes and conditions on keys | written as it is (`plain`) |
-//! | reads, has documents or causes keyspace notifications | a [job](firn_redis::kv_batch) of the executor |
+//! | has only blind writes and conditions on keys | written as it is (`plain`, `notify`) |
+//! | reads or has documents | a [job](firn_redis::kv_batch) of the executor |
 //! | is plain, and has an idempotency key | written with its result; if any condition fails, a job decides again |
 //!
 //! So only a job ever reads a stored result, or stores a failure.
 
+mod notify;
 mod plain;
 mod validate;
 
@@ -17,12 +18,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::{Durability, formats};
+use firn_redis::kv_batch::Condition;
 pub use firn_redis::kv_batch::{Action, Found, KvBatch, Op};
 use firn_redis::request::{CommandRequest, CommandResponse};
 use firn_replica::shard::results;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire::{Reader, Wire};
-use firn_store::backend::ScopedNamespace;
+use firn_store::backend::{Consistency, ScopedNamespace};
 use firn_store::error::{Error, Result};
 use firn_store::idempotency::{IdempotencyKey, ResultSlot, StoredResult};
 use firn_store::range::Range;
@@ -34,6 +36,9 @@ use crate::service::Service;
 /// its shards.
 const MAX_VERSION_LOOKUPS: usize = 8;
 const VERSION_LOOKUP_PAUSE: Duration = Duration::from_millis(50);
+
+/// From this size, a put that keeps its key's type first reads that type. A job holds several copies of its value.
+const LARGE_PUT_BYTES: usize = 256 << 10;
 
 /// An acknowledged batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,28 +117,97 @@ impl Service {
             let durability = self.store().effective_durability(durability);
             let namespaces = self.validate(&batch).await?;
             let batch = Arc::new(batch);
-            if let (Some(key), Some(first)) = (key, batch.first_write()) {
-                let row_key =
-                    key.row_key(self.caller(), batch.namespace_of(first), first.first_key());
+            if let (Some(key), Some((namespace, first_key))) = (key, batch.result_anchor()) {
+                let row_key = key.row_key(self.caller(), namespace, first_key);
                 let done = self
                     .apply_once(&batch, namespaces, row_key, durability)
                     .await;
                 return done.map_err(|error| explain_full_disk(&batch, error));
             }
-            if self.needs_job(&batch) {
-                return self.run_job(batch, None, durability).await;
+            batch.require_room(self.redis())?;
+            if batch.is_plain() {
+                return self.apply_plain(batch, namespaces, None, durability).await;
             }
-            let versions = self
-                .write_plain(batch, namespaces, None, durability)
-                .await?;
-            Ok(BatchWritten::plain(versions, durability))
+            if let Some(done) = self.try_plain(&batch, namespaces, None, durability).await? {
+                return Ok(done);
+            }
+            self.run_job(batch, None, durability).await
         })
     }
 
-    fn needs_job(&self, batch: &KvBatch) -> bool {
-        // A range delete causes no notification.
-        let may_notify = |op: &Op| self.redis().database_of(batch.namespace_of(op)).is_some();
-        !batch.is_plain() || self.redis().notify_flags() != 0 && batch.key_ops().any(may_notify)
+    async fn apply_plain(
+        &self,
+        batch: Arc<KvBatch>,
+        namespaces: Vec<ScopedNamespace>,
+        result: Option<NewResult>,
+        durability: Durability,
+    ) -> Result<BatchWritten> {
+        let versions = if self.redis().notify_flags() == 0 {
+            self.write_plain(batch, namespaces, result, durability)
+                .await?
+        } else {
+            self.write_and_notify(batch, namespaces, result, durability)
+                .await?
+        };
+        Ok(BatchWritten::plain(versions, durability))
+    }
+
+    /// Writes the batch in a plain form. Returns `None` if it has none, or if a condition fails.
+    async fn try_plain(
+        &self,
+        batch: &Arc<KvBatch>,
+        namespaces: Vec<ScopedNamespace>,
+        result: Option<NewResult>,
+        durability: Durability,
+    ) -> Result<Option<BatchWritten>> {
+        let plain = if batch.is_plain() {
+            Some(Arc::clone(batch))
+        } else {
+            self.large_put_over_string(batch).await.map(Arc::new)
+        };
+        let Some(plain) = plain else {
+            return Ok(None);
+        };
+        match self
+            .apply_plain(plain, namespaces, result, durability)
+            .await
+        {
+            Err(error) if error.code == Code::ConditionFailed => Ok(None),
+            done => done.map(Some),
+        }
+    }
+
+    /// The plain form of a large put that keeps its key's type, while the key holds a string.
+    async fn large_put_over_string(&self, batch: &KvBatch) -> Option<KvBatch> {
+        let [op] = &batch.ops[..] else { return None };
+        let Action::PutDocument {
+            value,
+            expiry,
+            only_over_document: true,
+        } = &op.action
+        else {
+            return None;
+        };
+        if value.len() < LARGE_PUT_BYTES {
+            return None;
+        }
+        let read = self.get_content(
+            batch.namespace_of(op),
+            op.key.clone(),
+            Consistency::Linearizable,
+        );
+        let found = Box::pin(read).await.ok()??;
+        let version = found.entry.version;
+        if found.is_document || !op.condition?.to_engine().holds(Some(version)) {
+            return None;
+        }
+        let mut plain = batch.clone();
+        plain.ops[0].action = Action::Put {
+            value: value.clone(),
+            expiry: *expiry,
+        };
+        plain.ops[0].condition = Some(Condition::Version(version.0));
+        Some(plain)
     }
 
     async fn apply_once(
@@ -145,21 +219,22 @@ impl Service {
     ) -> Result<BatchWritten> {
         let rows = self.result_rows().await?;
         let hashed = Arc::clone(batch);
-        let hash = move || Ok(hashed.hash(durability));
+        let hash = move || Ok(hashed.hash());
         let request = self.store().inline_or_blocking(batch.bytes(), hash).await?;
         let slot = Arc::new(ResultSlot { row_key, request });
-        if !self.needs_job(batch) {
+        // In a full store, the job answers a repeat and refuses a new write.
+        if batch.require_room(self.redis()).is_ok() {
             let result = NewResult {
-                slot: Arc::clone(&slot),
+                slot: ResultSlot::clone(&slot),
                 rows,
                 expiry: StoredResult::expiry(self.store().time_ms()),
+                op_count: batch.ops.len(),
             };
-            match self
-                .write_plain(Arc::clone(batch), namespaces, Some(result), durability)
-                .await
+            if let Some(done) = self
+                .try_plain(batch, namespaces, Some(result), durability)
+                .await?
             {
-                Err(error) if error.code == Code::ConditionFailed => {}
-                versions => return Ok(BatchWritten::plain(versions?, durability)),
+                return Ok(done);
             }
         }
         let run = || self.run_job(Arc::clone(batch), Some(Arc::clone(&slot)), durability);

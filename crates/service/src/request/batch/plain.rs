@@ -5,12 +5,13 @@ use std::sync::Arc;
 use firn_api::code::Code;
 use firn_engine::Durability;
 use firn_redis::kv_batch::{Action, Condition, KvBatch, Op};
+use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
 use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
-use firn_store::idempotency::{ResultSlot, StoredResult, WrittenVersions};
+use firn_store::idempotency::{IdempotencyKey, ResultSlot, StoredResult, WrittenVersions};
 use firn_store::store::write::Versions;
 
 use crate::service::Service;
@@ -19,17 +20,20 @@ use crate::service::Service;
 const TYPICAL_RESULT_BYTES: usize = 192;
 
 /// Where and for how long a batch stores its result.
+#[derive(Clone)]
 pub(super) struct NewResult {
-    pub(super) slot: Arc<ResultSlot>,
+    pub(super) slot: ResultSlot,
     pub(super) rows: ScopedNamespace,
     pub(super) expiry: Expiry,
+    /// The number of the client's operations. The server may add checks behind them.
+    pub(super) op_count: usize,
 }
 
 impl NewResult {
     fn add_to(&self, batch: &mut Batch, write_indexes: &[Option<usize>]) -> Result<()> {
         let result = StoredResult {
             request: self.slot.request,
-            versions: WrittenVersions::before(batch.len(), write_indexes),
+            versions: WrittenVersions::before(batch.len(), &write_indexes[..self.op_count]),
             reply: Vec::new(),
         };
         let row_key = &self.slot.row_key;
@@ -74,6 +78,47 @@ fn encode(
 }
 
 impl Service {
+    /// The first attempt of a small put with an idempotency key, without the lists that a batch allocates. Returns its
+    /// version, or `None` if nothing was written and [`Service::apply`] must decide.
+    pub(crate) async fn try_put_once(
+        &self,
+        namespace: &str,
+        op: &Op,
+        durability: Durability,
+        key: IdempotencyKey,
+    ) -> Result<Option<u64>> {
+        let (Action::Put { value, .. }, None) = (&op.action, op.condition) else {
+            return Ok(None);
+        };
+        let bytes = op.key.len() + value.len();
+        if bytes > INLINE_WRITE_BYTES || self.redis().notify_flags() != 0 || self.redis().is_full()
+        {
+            return Ok(None);
+        }
+        self.store().check_size(&op.key, value.len())?;
+        let scoped = self
+            .store()
+            .namespace_to_write(self.caller(), namespace)
+            .await?;
+        scoped.need(Right::Write, &op.key)?;
+        let result = NewResult {
+            rows: self.result_rows().await?,
+            slot: ResultSlot {
+                row_key: key.row_key(self.caller(), namespace, &op.key),
+                request: KvBatch::hash_of(namespace, std::slice::from_ref(op)),
+            },
+            expiry: StoredResult::expiry(self.store().time_ms()),
+            op_count: 1,
+        };
+        let mut batch = Batch::with_capacity(bytes + OPERATION_BYTES + TYPICAL_RESULT_BYTES);
+        add_op(&mut batch, op, &scoped)?;
+        result.add_to(&mut batch, &[Some(0)])?;
+        match self.commit(batch, false, durability).await {
+            Err(error) if error.code == Code::ConditionFailed => Ok(None),
+            versions => Ok(Some(versions?.of(0).unwrap_or_default())),
+        }
+    }
+
     /// Returns the version that each operation has written. A `result` that exists already is a failed condition.
     /// The reference to the request is dropped once the engine's batch has a copy of its values.
     pub(super) async fn write_plain(

@@ -42,9 +42,6 @@ impl Service {
                 .map_err(|e| e.at(index))?;
             namespaces.push(scoped);
         }
-        if ops.iter().any(|op| op.action.adds_data()) {
-            self.redis().require_room()?;
-        }
         Ok(namespaces)
     }
 

@@ -148,6 +148,8 @@ impl Service {
                     row_key: key.row_key(self.caller(), namespace, first_key),
                     request: hash_of(commands),
                 }));
+            } else {
+                request.require_room(self.redis())?;
             }
             self.replies_to(request).await
         })
