@@ -109,7 +109,8 @@ impl CommandRequest {
             return batch.require_room(redis);
         }
         let mut commands = self.commands.commands().filter_map(|(command, _)| command);
-        if commands.any(|command| command.is("denyoom")) {
+        // An import asks for room itself, so that a follower does not fall behind its source.
+        if commands.any(|command| command.is("denyoom") && command.name != "firn.import") {
             redis.require_room()?;
         }
         Ok(())

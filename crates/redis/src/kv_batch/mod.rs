@@ -37,22 +37,22 @@ impl Condition {
     /// The condition that a request states with these fields.
     ///
     /// # Errors
-    /// It has several. Or it has a lone `false`, which may mean the opposite condition or none.
+    /// It has several. Or it has only `exists: false`, which may mean "absent" or no condition.
     pub fn from_fields(
         absent: Option<bool>,
         exists: Option<bool>,
         version: Option<u64>,
     ) -> Result<Option<Self>> {
         match (absent, exists, version) {
-            // A program that sends all fields with their defaults has both flags.
-            (None, None, None) | (Some(false), Some(false), None) => Ok(None),
+            // Programs pass a flag through to `absent`, or send all fields with their defaults.
+            (None, None, None) | (Some(false), None | Some(false), None) => Ok(None),
             (Some(true), None | Some(false), None) => Ok(Some(Self::Absent)),
             (None | Some(false), Some(true), None) => Ok(Some(Self::Exists)),
             (None | Some(false), None | Some(false), Some(version)) => {
                 Ok(Some(Self::Version(version)))
             }
-            (Some(false), None, None) | (None, Some(false), None) => Err(Error::invalid(
-                "condition: absent and exists must be true or omitted; for the opposite of one, set the other to true",
+            (None, Some(false), None) => Err(Error::invalid(
+                "condition: if_exists must be true or omitted; to require a missing key, set if_absent to true",
             )),
             _ => Err(Error::invalid(
                 "if_absent, if_exists and if_version exclude each other",

@@ -72,9 +72,12 @@ pub(super) fn condition(requested: Option<ProtoCondition>) -> Result<Option<Cond
         return Ok(None);
     };
     match requested.kind {
-        Some(ConditionKind::Absent(absent)) => Condition::from_fields(Some(absent), None, None),
-        Some(ConditionKind::Exists(exists)) => Condition::from_fields(None, Some(exists), None),
-        Some(ConditionKind::Version(version)) => Condition::from_fields(None, None, Some(version)),
+        Some(ConditionKind::Absent(false) | ConditionKind::Exists(false)) => Err(Error::invalid(
+            "condition: absent and exists must be true; for the opposite of one, set the other",
+        )),
+        Some(ConditionKind::Absent(true)) => Ok(Some(Condition::Absent)),
+        Some(ConditionKind::Exists(true)) => Ok(Some(Condition::Exists)),
+        Some(ConditionKind::Version(version)) => Ok(Some(Condition::Version(version))),
         None => Err(Error::invalid(
             "condition: one of absent, exists and version is required",
         )),
