@@ -23,7 +23,8 @@
 //!    the cost of a compaction that removes a run. The compaction starts once the debt reaches that cost, like
 //!    LevelDB's seek compaction. The first step is usually to merge L0 into one L0 file, which is cheap when most data
 //!    lies below and leaves readers only one extra run.
-//! 4. *Expiry.* An SSTable of which half has expired is rewritten in place. L0 is treated as a single unit.
+//! 4. *Expiry.* An SSTable is rewritten in place if half of it has expired, or if its expired entries slow down scans.
+//!    L0 is treated as a single unit.
 //! 5. *Blob garbage.* An SSTable that references a blob file with too much garbage is rewritten in place, which
 //!    relocates the live values.
 //! 6. *Hidden bytes.* Files whose entries overwrite or delete much older data are compacted downwards (see `hidden`).
@@ -41,7 +42,7 @@
 //!
 //! * All entries are visible to the oldest snapshot and nothing lies below, so every tombstone in the file is dropped.
 //! * The file references a blob file that is being collected. The output does not.
-//! * Half of the file has expired. The output omits those values.
+//! * Half of the file has expired, or scans have skipped its expired entries. The output omits those values.
 //! * The file has old versions, and all its entries are visible to the oldest snapshot. The output has none.
 //! * Many tiny files become one or two.
 //! * The file has another compression. The output has the configured one.

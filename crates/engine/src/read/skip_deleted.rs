@@ -3,6 +3,9 @@
 //!
 //! Tombstones that are scattered between live keys form no such range. Once scans have spent more time on them than a
 //! flush takes, the memtable is flushed early, so that a compaction can drop them.
+//!
+//! Nothing counts expired entries, because they expire without a write. So each pause is a sample: if its last entry
+//! has expired, the memtable or the SSTable with that entry is charged for all keys since the previous pause.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -14,8 +17,9 @@ use super::{Scan, ScanOptions};
 use crate::base::error::Result;
 use crate::base::key::SeqNo;
 use crate::table::merge::visible::View;
-use crate::tree::TreeState;
 use crate::tree::deleted_ranges::{Discovery, Range, SkipTarget, after};
+use crate::tree::version::KeyRange;
+use crate::tree::{TableFile, TreeState};
 
 /// Number of consecutive deleted keys after which a scan pauses and tries to skip ahead.
 pub(super) const PAUSE_INTERVAL: u64 = 128;
@@ -32,6 +36,11 @@ const MIN_SKIPPED_PER_FLUSH: u64 = 200_000;
 const MEMTABLE_BYTES_PER_SKIP: u64 = 16;
 /// A memtable with fewer tombstones is not the cause of the skips, and is not flushed early.
 const MIN_TOMBSTONES: usize = 4_096;
+
+/// The number of skipped keys that take about as long as writing a table from so many bytes.
+fn skips_to_write(bytes: u64) -> u64 {
+    MIN_SKIPPED_PER_FLUSH.max(bytes / MEMTABLE_BYTES_PER_SKIP)
+}
 
 /// State that a scan keeps between its pauses.
 #[derive(Debug)]
@@ -65,12 +74,56 @@ impl Scan {
     /// Adds the keys that this scan has skipped to its tree's total, and starts an early flush if that is due.
     #[inline]
     pub(super) fn record_skipped_keys(&self) {
-        let (skipped, memtable) = (self.inner.skipped(), &self.state.active);
-        if skipped < MIN_SKIPPED_PER_SCAN || memtable.tombstone_count() < MIN_TOMBSTONES {
+        let skipped = self.inner.skipped();
+        if skipped >= MIN_SKIPPED_PER_SCAN && self.state.active.tombstone_count() >= MIN_TOMBSTONES
+        {
+            self.charge_memtable(skipped);
+        }
+    }
+
+    /// Charges the keys since the last pause to the source of the last one, if that has expired. REQUIRES: paused.
+    fn record_expired_keys(&self) {
+        let Some(seqno) = self.inner.expired_before_pause() else {
+            return;
+        };
+        let skipped = self.pauses.pause_interval;
+        let memtable = &self.state.active;
+        if memtable.min_seqno().is_some_and(|first| first <= seqno) {
+            // With many tombstones, the end of the scan charges all its keys.
+            if memtable.key_count() >= MIN_TOMBSTONES && memtable.tombstone_count() < MIN_TOMBSTONES
+            {
+                self.charge_memtable(skipped);
+            }
             return;
         }
-        let flush_cost =
-            MIN_SKIPPED_PER_FLUSH.max(memtable.memory_bytes() as u64 / MEMTABLE_BYTES_PER_SKIP);
+        let key = self.inner.position();
+        let range = KeyRange::of_user(Some(key), Some(&after(key)));
+        for level in self.state.levels.levels() {
+            let mut files = level.files();
+            if level.is_sorted() {
+                files = &files[level.overlapping(&range)];
+            }
+            for file in files {
+                let seqnos = file.meta.min_seqno..=file.meta.max_seqno;
+                if seqnos.contains(&seqno) && range.overlaps_file(&file.meta) {
+                    return self.charge_table(file, skipped);
+                }
+            }
+        }
+    }
+
+    fn charge_table(&self, file: &TableFile, skipped: u64) {
+        let total = file.skipped_expired.fetch_add(skipped, Ordering::Relaxed) + skipped;
+        if total >= skips_to_write(file.meta.file_bytes)
+            && !file.slows_scans.swap(true, Ordering::Relaxed)
+        {
+            self.core.overview.look_at(self.tree.id);
+            self.core.schedule_soon();
+        }
+    }
+
+    fn charge_memtable(&self, skipped: u64) {
+        let flush_cost = skips_to_write(self.state.active.memory_bytes() as u64);
         if self.tree.skipped_keys.fetch_add(skipped, Ordering::Relaxed) + skipped >= flush_cost {
             self.tree.skipped_keys.store(0, Ordering::Relaxed);
             self.flush_early();
@@ -86,6 +139,7 @@ impl Scan {
             return self.core.scans_want_cut.store(true, Ordering::Relaxed);
         }
         let (core, tree) = (Arc::downgrade(&self.core), Arc::clone(&self.tree));
+        let memtable = Arc::downgrade(&self.state.active);
         let rotate = move || {
             let Some(core) = core.upgrade() else { return };
             {
@@ -93,7 +147,7 @@ impl Scan {
                 let state = tree.state();
                 // Another flush may have started since the scan began.
                 let is_due =
-                    state.immutables.is_empty() && state.active.tombstone_count() >= MIN_TOMBSTONES;
+                    state.immutables.is_empty() && Arc::as_ptr(&state.active) == memtable.as_ptr();
                 if is_due && core.check_tree(&tree).is_ok() {
                     // Ignore errors: rotation fails only without a WAL, and later scans ask again.
                     let _ = core.rotate(&commit, &tree);
@@ -110,6 +164,7 @@ impl Scan {
         loop {
             let counters = &self.core.observer.counters;
             counters.scan_skipped.add(self.pauses.pause_interval);
+            self.record_expired_keys();
             let is_same_run = self.pauses.entries == self.entries;
             if !is_same_run {
                 self.pauses = SkipState {

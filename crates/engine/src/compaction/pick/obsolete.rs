@@ -9,10 +9,12 @@
 //! tombstones. The tombstones stay until a compaction finds nothing under them.
 //!
 //! A file of which half has expired is rewritten in place. Expired entries are dropped or become tombstones, so the
-//! output is not due again until half of the remainder has expired.
+//! output is not due again until half of the remainder has expired. A file whose expired entries slow down scans is
+//! rewritten earlier (see `read::skip_deleted`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::{DROP_SCORE, EXPIRED_SCORE, NextCheck, Picker, Plan, PlanKind, Reason};
 use crate::base::key::{FileId, SeqNo};
@@ -39,6 +41,15 @@ fn is_half_expired<'f, T: 'f>(
     expired > 0 && expired.saturating_mul(EXPIRED_DIVISOR) >= all
 }
 
+/// Whether scans have paid for a rewrite, and it would remove something at `now_ms`.
+fn slows_scans<T>(file: &LevelFile<T>, now_ms: u64) -> bool {
+    file.slows_scans.load(Ordering::Relaxed) && file.expired_bytes(now_ms) > 0
+}
+
+fn is_due<T>(file: &Arc<LevelFile<T>>, now_ms: u64) -> bool {
+    slows_scans(file, now_ms) || is_half_expired(std::iter::once(file), now_ms)
+}
+
 /// Computes when to re-examine a tree that needs no compaction now: the first time after `now_ms` at which half or all
 /// of a file has expired, and the first sequence number at which snapshots stop retaining a file's tombstones.
 pub fn later<T, B>(version: &Version<T, B>, now_ms: u64, oldest_snapshot: SeqNo) -> NextCheck {
@@ -47,7 +58,7 @@ pub fn later<T, B>(version: &Version<T, B>, now_ms: u64, oldest_snapshot: SeqNo)
         let expiry = file.expiry()?;
         let later = expiry.steps.iter().map(|step| step.0);
         let mut later = later.filter(|&at| at > now_ms);
-        later.find(|&at| at == expiry.last_ms() || is_half_expired(std::iter::once(file), at))
+        later.find(|&at| at == expiry.last_ms() || is_due(file, at))
     };
     let is_pinned = |file: &&Arc<LevelFile<T>>| {
         let frees = file.meta.tombstones() > 0
@@ -158,7 +169,7 @@ impl<T, B> Picker<'_, T, B> {
         })
     }
 
-    /// Plans an in-place rewrite of one file, or of all of L0, of which at least half has expired.
+    /// Plans an in-place rewrite of one file, or of all of L0, that is half expired or slows down scans.
     pub(super) fn plan_expired(&self, reserved_level: Option<usize>) -> Option<Plan<T>> {
         let now_ms = self.options.now_ms;
         for level in (1..LEVELS)
@@ -166,16 +177,17 @@ impl<T, B> Picker<'_, T, B> {
             .filter(|&level| reserved_level != Some(level))
         {
             let mut files = self.version.files(level).iter();
-            let is_due = |file: &&Arc<LevelFile<T>>| {
-                !self.is_unavailable(file) && is_half_expired(std::iter::once(*file), now_ms)
-            };
-            if let Some(file) = files.find(is_due) {
+            let is_ready =
+                |file: &&Arc<LevelFile<T>>| !self.is_unavailable(file) && is_due(file, now_ms);
+            if let Some(file) = files.find(is_ready) {
                 return Some(self.in_place(level, file, Reason::Expired, EXPIRED_SCORE));
             }
         }
         let files = self.version.files(0);
+        let are_due = is_half_expired(files.iter(), now_ms)
+            || files.iter().any(|file| slows_scans(file, now_ms));
         if reserved_level.is_some()
-            || !is_half_expired(files.iter(), now_ms)
+            || !are_due
             || files.iter().any(|file| self.is_unavailable(file))
         {
             return None;

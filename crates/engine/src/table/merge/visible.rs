@@ -395,6 +395,11 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
         self.is_paused || self.iter.is_paused()
     }
 
+    /// The sequence number of the last entry before a pause, if that entry has expired.
+    pub(crate) fn expired_before_pause(&self) -> Option<SeqNo> {
+        (self.is_paused && self.kind().is_expiring()).then(|| self.trailer.seqno())
+    }
+
     /// The next key to examine, which may be deleted. REQUIRES: paused.
     pub fn position(&self) -> &[u8] {
         self.iter.key()

@@ -334,6 +334,10 @@ pub struct LevelFile<T = ()> {
     old_version_bytes: OnceLock<u64>,
     /// See [`LevelFile::has_other_compression`].
     has_other_compression: OnceLock<bool>,
+    /// About how many of its expired entries scans have skipped.
+    pub(crate) skipped_expired: AtomicU64,
+    /// Those skips have cost as much as rewriting the file would.
+    pub(crate) slows_scans: AtomicBool,
     obsolete: AtomicBool,
     purger: Option<Purger>,
 }
@@ -351,6 +355,8 @@ impl<T> LevelFile<T> {
             hidden_bytes: OnceLock::new(),
             old_version_bytes: OnceLock::new(),
             has_other_compression: OnceLock::new(),
+            skipped_expired: AtomicU64::new(0),
+            slows_scans: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
             purger,
         }

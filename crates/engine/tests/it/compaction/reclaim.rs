@@ -510,6 +510,44 @@ fn scans_of_recent_snapshots_record_deleted_ranges() {
     assert!(steps_per_scan < 1000, "{steps_per_scan} steps for a scan");
 }
 
+/// The expired keys lie between live ones, and have too few bytes to cause a compaction.
+#[test]
+fn scans_stop_paying_for_expired_keys() {
+    const KEYS: u64 = 10_000;
+    const LIVE_KEYS: u64 = 100;
+    for place in ["memtable", "level 0", "last level"] {
+        let fixture = Fixture::new(3);
+        let options = Options {
+            memory_bytes: 256 << 20,
+            memtable_bytes: Some(32 << 20),
+            compression: Compression::None,
+            ..Options::default()
+        };
+        let db = fixture.open(options).unwrap();
+        let namespace = db.default_namespace();
+        fill(&db, 0..KEYS, b"", Some(START_MS + 5_000));
+        for number in (0..LIVE_KEYS).map(|number| number * KEYS / LIVE_KEYS) {
+            fill(&db, number..number + 1, &[7; 10_000], None);
+        }
+        if place != "memtable" {
+            db.flush().unwrap();
+        }
+        if place == "last level" {
+            db.compact_range(&namespace, None, None).unwrap();
+        }
+        advance_time(&fixture, 10);
+        let skipped_by_scan = || {
+            let before = db.stats().counters.scan_skipped;
+            let scan = db.scan(&namespace, ScanOptions::all().keys_only()).unwrap();
+            assert_eq!(scan.into_iter().count() as u64, LIVE_KEYS);
+            fixture.step(u64::MAX);
+            db.stats().counters.scan_skipped - before
+        };
+        assert!(skipped_by_scan() > KEYS / 2, "{place}");
+        assert!((0..50).any(|_| skipped_by_scan() == 0), "{place}");
+    }
+}
+
 /// After a concurrent write, a scan's snapshot is too old to use the deleted range that it discovers. The scan must not
 /// search for the end of that range repeatedly.
 #[test]
