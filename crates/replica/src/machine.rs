@@ -353,6 +353,8 @@ struct Shared {
     /// See [`StateMachine::time_ms`] and [`StateMachine::may_expire`].
     time_ms: AtomicU64,
     may_expire: AtomicBool,
+    /// See [`StateMachine::next_expiry_ms`].
+    next_expiry_ms: AtomicU64,
     format_version: AtomicU16,
     /// Whether to retry on a full disk. Off during startup, when the node exits with an error instead.
     retry_on_full_disk: AtomicBool,
@@ -370,6 +372,8 @@ impl Shared {
         self.time_ms.store(applier.time_ms(), Ordering::Release);
         let may_expire = applier.may_expire();
         self.may_expire.store(may_expire, Ordering::Release);
+        let next_expiry_ms = applier.next_expiry_ms().unwrap_or(u64::MAX);
+        self.next_expiry_ms.store(next_expiry_ms, Ordering::Release);
     }
 }
 
@@ -450,6 +454,7 @@ impl StateMachine {
         }
         let time_ms = AtomicU64::new(state.applier.time_ms());
         let may_expire = AtomicBool::new(state.applier.may_expire());
+        let next_expiry_ms = AtomicU64::new(state.applier.next_expiry_ms().unwrap_or(u64::MAX));
         // Right after opening, everything applied is flushed.
         let purge_point = state.applied.is_some();
         let purge_point = purge_point.then(|| state.metadata.clone().into_meta(state.applied));
@@ -478,6 +483,7 @@ impl StateMachine {
             rotation_due: AtomicU64::new(0),
             time_ms,
             may_expire,
+            next_expiry_ms,
             format_version,
             retry_on_full_disk: AtomicBool::new(false),
             snapshots: Arc::default(),
@@ -591,6 +597,11 @@ impl StateMachine {
     /// The format version.
     pub(crate) fn format_version(&self) -> u16 {
         self.shared.format_version.load(Ordering::Acquire)
+    }
+
+    /// No applied value expires before this time, in Unix milliseconds. Does not block while an entry is being applied.
+    pub(crate) fn next_expiry_ms(&self) -> u64 {
+        self.shared.next_expiry_ms.load(Ordering::Acquire)
     }
 
     /// Whether any value may have an expiry. Does not block while an entry is being applied.

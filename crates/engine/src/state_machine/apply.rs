@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use firn_io::wal::Lsn;
+use parking_lot::Mutex;
 
 use crate::base::batch::{BatchReader, Requirement};
 use crate::base::error::{Error, Result};
@@ -16,7 +17,9 @@ use crate::compaction::survey;
 use crate::core::changefeed::Committed;
 use crate::core::{CommitState, Core, MAX_IMMUTABLES, RECORD_BATCH, RECORD_DROP, Trees, closing};
 use crate::integrity::checkpoint::checkpoint;
+use crate::state_machine::deadlines::Deadlines;
 use crate::state_machine::state::{AppliedState, External};
+use crate::table::merge::visible::expiry;
 use crate::tree::Tree;
 use crate::tree::version::Version;
 use crate::tree::version::edit::Applied;
@@ -70,6 +73,7 @@ pub enum Outcome {
 #[derive(Debug)]
 pub struct Applier {
     core: Arc<Core>,
+    deadlines: Mutex<Deadlines>,
 }
 
 /// Applies the changes of one entry, for an owner that decides on each change from the outcomes of earlier ones.
@@ -204,7 +208,14 @@ fn seqno_after(before: SeqNo, count: u64) -> Result<SeqNo> {
 
 impl Applier {
     pub(crate) fn new(core: Arc<Core>) -> Self {
-        Self { core }
+        let mut deadlines = Deadlines::default();
+        for tree in core.trees.load().iter() {
+            for (_, file) in tree.state().levels.all_files() {
+                deadlines.add_table(file.expiry());
+            }
+        }
+        let deadlines = Mutex::new(deadlines);
+        Self { core, deadlines }
     }
 
     fn external(&self) -> Result<&External> {
@@ -267,7 +278,13 @@ impl Applier {
         self.core.env.clock.unix_ms()
     }
 
-    /// Whether expiring values may exist. If so, the log's owner must append entries to advance the log time.
+    /// The time from which the log's owner must append entries to advance the log time, because values expire, in Unix
+    /// milliseconds. It may have passed. `None` if no value is left to expire.
+    pub fn next_expiry_ms(&self) -> Option<u64> {
+        self.deadlines.lock().next_after(self.time_ms())
+    }
+
+    /// Whether an expiring value may ever have been written.
     pub fn may_expire(&self) -> bool {
         self.external().is_ok_and(External::may_expire)
     }
@@ -432,6 +449,7 @@ impl Applier {
                 && let Some(external) = &core.external
             {
                 external.note_expiring();
+                self.deadlines.lock().add(expiry(value).unwrap_or(0));
             }
             if matches!(operation.kind, Kind::Delete | Kind::RangeDelete) {
                 core.note_deletes(tree);

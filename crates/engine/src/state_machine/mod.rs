@@ -36,6 +36,7 @@
 //! read the others.
 
 pub mod apply;
+mod deadlines;
 pub mod flush;
 pub mod state;
 pub mod wal_check;

@@ -223,14 +223,22 @@ impl Inner {
         self.is_leader()
     }
 
-    /// How far the state machine's time lags behind that of a new entry. Zero if no value can expire.
+    /// How far the state machine's time lags behind that of a new entry. Zero if that entry would expire nothing.
     fn time_lag(&self) -> Duration {
         if !self.machine.may_expire() {
             return Duration::ZERO;
         }
         let lag_at = |now_ms: u64| {
             let entry_ms = self.entry_time_ms(now_ms);
-            Duration::from_millis(entry_ms.saturating_sub(self.machine.time_ms()))
+            let lag = Duration::from_millis(entry_ms.saturating_sub(self.machine.time_ms()));
+            // A new leader may not have applied all deadlines yet.
+            if lag >= TIME_STEP
+                && entry_ms < self.machine.next_expiry_ms()
+                && self.is_time_established()
+            {
+                return Duration::ZERO;
+            }
+            lag
         };
         self.time.now_ms().map_or(Duration::MAX, lag_at)
     }

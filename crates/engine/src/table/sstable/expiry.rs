@@ -25,9 +25,27 @@ pub struct ExpiryHistogram {
 }
 
 impl ExpiryHistogram {
+    /// The time from which a histogram counts a value with this deadline as expired, at the earliest.
+    pub(crate) fn step_of(at_ms: u64) -> u64 {
+        at_ms | (UNIT_MS - 1)
+    }
+
+    /// The first and last milliseconds of periods that together have all deadlines.
+    pub(crate) fn periods(&self) -> impl Iterator<Item = (u64, u64)> {
+        // Only a full histogram can have merged steps.
+        let width_ms = if self.steps.len() < STEPS {
+            UNIT_MS - 1
+        } else {
+            u64::MAX
+        };
+        self.steps
+            .iter()
+            .map(move |step| (step.0.saturating_sub(width_ms), step.0))
+    }
+
     /// Records `bytes` that expire at `at_ms`.
     pub(crate) fn add(&mut self, at_ms: u64, bytes: u64) {
-        let at_ms = at_ms | (UNIT_MS - 1);
+        let at_ms = Self::step_of(at_ms);
         match self.steps.last_mut() {
             Some((last, sum)) if *last == at_ms => *sum += bytes,
             _ => self.add_step(at_ms, bytes),

@@ -1,0 +1,92 @@
+//! The times at which values may still expire. The log's time must advance only then, so an idle cluster writes
+//! nothing in between.
+//!
+//! **Invariant.** The deadline of every stored value lies in a period, or has passed. A period may have no deadline,
+//! because its value was overwritten or because periods were merged. Nothing is stored: the histograms of the SSTables
+//! and the replayed entries restore the periods.
+
+use crate::table::sstable::ExpiryHistogram;
+
+/// Beyond this number, the closest periods are merged.
+const MAX_PERIODS: usize = 32;
+
+/// Disjoint periods in ascending order: their first and last Unix millisecond.
+#[derive(Debug, Default)]
+pub(crate) struct Deadlines(Vec<(u64, u64)>);
+
+impl Deadlines {
+    /// Adds the deadline of a value. Its period lasts until a compaction counts it as expired.
+    pub(crate) fn add(&mut self, at_ms: u64) {
+        self.add_period(at_ms, ExpiryHistogram::step_of(at_ms));
+    }
+
+    /// Adds the deadlines of an SSTable. One of an old build has no histogram.
+    pub(crate) fn add_table(&mut self, histogram: Option<&ExpiryHistogram>) {
+        let Some(histogram) = histogram else {
+            return self.add_period(0, u64::MAX);
+        };
+        for (first_ms, last_ms) in histogram.periods() {
+            self.add_period(first_ms, last_ms);
+        }
+    }
+
+    fn add_period(&mut self, mut first_ms: u64, mut last_ms: u64) {
+        let periods = &mut self.0;
+        let start = periods.partition_point(|period| period.1 < first_ms);
+        let end = periods.partition_point(|period| period.0 <= last_ms);
+        if start < end {
+            first_ms = first_ms.min(periods[start].0);
+            last_ms = last_ms.max(periods[end - 1].1);
+            periods[start] = (first_ms, last_ms);
+            periods.drain(start + 1..end);
+            return;
+        }
+        periods.insert(start, (first_ms, last_ms));
+        let gap_before = |at: &usize| periods[*at].0 - periods[at - 1].1;
+        if periods.len() > MAX_PERIODS
+            && let Some(at) = (1..periods.len()).min_by_key(gap_before)
+        {
+            periods[at - 1].1 = periods.remove(at).1;
+        }
+    }
+
+    /// Forgets what has passed at `now_ms`, and returns the start of the next period, which may have begun.
+    pub(crate) fn next_after(&mut self, now_ms: u64) -> Option<u64> {
+        let passed = self.0.partition_point(|period| period.1 <= now_ms);
+        self.0.drain(..passed);
+        self.0.first().map(|period| period.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_io::rng::Rng;
+
+    use super::*;
+
+    #[test]
+    fn no_deadline_is_missed_and_none_remains() {
+        let mut rng = Rng::new(1);
+        for count in [1, 5, 8, 9, 40, 500] {
+            let mut times: Vec<_> = (0..count).map(|_| 1 + rng.below(1 << 22)).collect();
+            let mut written = Deadlines::default();
+            let mut histogram = ExpiryHistogram::default();
+            for &at_ms in &times {
+                written.add(at_ms);
+                histogram.add(at_ms, 1);
+            }
+            let mut reopened = Deadlines::default();
+            reopened.add_table(Some(&histogram.finish()));
+            times.sort_unstable();
+            for mut deadlines in [written, reopened] {
+                assert!(deadlines.0.len() <= MAX_PERIODS);
+                for &at_ms in &times {
+                    let next_ms = deadlines.next_after(at_ms - 1).unwrap();
+                    assert!(next_ms <= at_ms);
+                    assert!(count > 5 || at_ms - next_ms < 1_024);
+                }
+                assert_eq!(deadlines.next_after(1 << 23), None);
+            }
+        }
+    }
+}
