@@ -210,6 +210,14 @@ groups:
           summary: "The background task {{ $labels.task }} on {{ or $labels.pod $labels.instance }} is stuck"
           description: "The task hangs or has panicked. Check the log and the disk, then restart the server."
 
+      - alert: FirnReclaimBehind
+        expr: firn_reclaim_backlog_seconds > 300
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ or $labels.pod $labels.instance }} is behind with freeing the space of expired data"
+          description: "If firn_reclaimed_total grows, it is catching up and slows writers as needed. If not, the Health page shows why its task fails."
+
       - alert: FirnDamage
         expr: increase(firn_corruptions_total[1h]) > 0
         labels: {severity: page}

@@ -54,6 +54,20 @@ tests:
               summary: "Node 3 (c:7000) is suspect or dead"
               description: "`firn cluster status` shows the reason. If the node is running, check that the leader can reach its peer address."
 
+  # The reclaimer makes no progress.
+  - interval: 1m
+    input_series:
+      - {series: 'firn_reclaim_backlog_seconds{job="firn", instance="a"}', values: '0+60x30'}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: FirnReclaimBehind}
+      - eval_time: 25m
+        alertname: FirnReclaimBehind
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: firn, instance: a}
+            exp_annotations:
+              summary: "a is behind with freeing the space of expired data"
+              description: "If firn_reclaimed_total grows, it is catching up and slows writers as needed. If not, the Health page shows why its task fails."
+
   # One task keeps failing and another hangs. A flush fails and is retried.
   - interval: 10s
     input_series:

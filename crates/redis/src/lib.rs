@@ -13,9 +13,10 @@
 //! | [`spec`] | what a row of the command table says, and the lookup by name |
 //! | [`context`] | what a command runs on: its reads, pending writes, transaction and wait |
 //! | `meter` | the work and memory of a command |
-//! | [`storage`] | the stored form of each data type, and garbage collection of subkeys |
+//! | [`storage`] | the stored form of each data type |
 //! | [`object`] | `DUMP`, `RESTORE`, `MEMORY USAGE` and `OBJECT ENCODING` for each type |
 //! | [`search`] | secondary indexes |
+//! | [`reclaim`] | deletes the subkeys and index entries of keys that are gone, and expired fields |
 //! | [`commands`] | the commands, one module per group |
 //! | [`script`] | Lua scripts and functions |
 //! | [`import`] | `FIRN.IMPORT`: batches of `firn import`, and the state of its follower |
@@ -37,6 +38,7 @@ pub mod kv_view;
 pub(crate) mod meter;
 pub mod object;
 pub mod pubsub;
+pub mod reclaim;
 pub mod reply;
 pub mod request;
 pub mod script;

@@ -4,7 +4,8 @@
 //! 'r' | key   -> flags u8 | words u32 | digest u128 | (length u16 | term)*       the record of a document
 //! term | key  -> nothing, or the codes of vectors                                an entry
 //!
-//! term := 'e' | attribute                    an empty text
+//! term := 'd' | second u64                   the key expires in this Unix second
+//!       | 'e' | attribute                    an empty text
 //!       | 'g' | attribute | band u16 | longitude u32
 //!       | 'm' | attribute                    the attribute is missing, or will expire
 //!       | 'n' | attribute | number u64       ordered like the double
@@ -12,7 +13,7 @@
 //!       | 't' | attribute | tag | 0
 //!       | 'v' | attribute
 //!       | 'w' | word | 0                     of any text attribute
-//!       | 'x'                                a document that is too much to index, and has no other entry
+//!       | 'x'                                a document that is too much to index, and so has only 'd' besides
 //! ```
 //!
 //! Numbers in keys are big-endian, and an attribute is its position as a u16. A word or tag is cut after 128 bytes, or
@@ -35,6 +36,8 @@ use crate::vector;
 
 /// The first byte of the key of a record.
 pub const RECORD: u8 = b'r';
+/// The first byte of the entry for a key's deadline. No query reads it.
+pub const DEADLINE: u8 = b'd';
 pub(crate) const EMPTY_TEXT: u8 = b'e';
 pub(crate) const GEO: u8 = b'g';
 pub(crate) const MISSING: u8 = b'm';
@@ -52,7 +55,7 @@ const MAX_TEXT_BYTES: usize = 128;
 /// A document whose entries would be larger is a candidate of every query.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
 
-/// The flag of a record whose key has an expiry.
+/// The flag of a record whose key has an expiry. Only earlier releases read it.
 const EXPIRES: u8 = 1;
 const WORDS_AT: usize = 1;
 const DIGEST_AT: usize = WORDS_AT + size_of::<u32>();
@@ -110,9 +113,21 @@ pub(crate) fn words_of(record: &[u8]) -> u32 {
     bytes.map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
 
-/// Whether the key of a record had an expiry when the record was written.
-pub fn expires(record: &[u8]) -> bool {
-    record.first().is_some_and(|flags| flags & EXPIRES != 0)
+/// The Unix second under which a deadline is listed.
+pub fn second_of(deadline_ms: u64) -> u64 {
+    deadline_ms / 1_000
+}
+
+/// The second and the key in the entry for a deadline.
+pub fn read_deadline(entry: &[u8]) -> Option<(u64, &[u8])> {
+    let (second, key) = entry.strip_prefix(&[DEADLINE])?.split_first_chunk()?;
+    Some((u64::from_be_bytes(*second), key))
+}
+
+/// The second of the deadline that a record lists. Earlier releases list none.
+pub fn deadline_of(record: &[u8]) -> Option<u64> {
+    // No other term sorts before it.
+    read_deadline(terms_of(record).next()?).map(|(second, _)| second)
 }
 
 fn terms_of(record: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -195,11 +210,11 @@ fn add_words(document: &Document<'_>, terms: &mut Terms) -> u32 {
 }
 
 impl Entries {
-    /// The entries of the document at `key`. With `expires`, the key has an expiry.
-    pub fn new(schema: &Schema, key: &[u8], content: &Content, expires: bool) -> Self {
+    /// The entries of the document at `key`. `deadline_ms` is the key's expiry time.
+    pub fn new(schema: &Schema, key: &[u8], content: &Content, deadline_ms: Option<u64>) -> Self {
         let mut meter = IndexingMeter::new(content.bytes());
         let Ok(document) = &Document::new(schema, content, &mut meter) else {
-            return Self::oversized(expires);
+            return Self::oversized(deadline_ms);
         };
         let mut terms = Terms {
             all: BTreeSet::new(),
@@ -218,30 +233,33 @@ impl Entries {
         }
         let words = add_words(document, &mut terms);
         if terms.bytes > MAX_ENTRY_BYTES {
-            return Self::oversized(expires);
+            return Self::oversized(deadline_ms);
         }
-        Self::of_terms(&terms.all, codes, words, expires)
+        Self::of_terms(terms.all, codes, words, deadline_ms)
     }
 
     /// The entries of a document that every search must read.
-    pub fn oversized(expires: bool) -> Self {
-        Self::of_terms(&[vec![OVERSIZED]].into(), Vec::new(), 0, expires)
+    pub fn oversized(deadline_ms: Option<u64>) -> Self {
+        Self::of_terms([vec![OVERSIZED]].into(), Vec::new(), 0, deadline_ms)
     }
 
     fn of_terms(
-        terms: &BTreeSet<Vec<u8>>,
+        mut terms: BTreeSet<Vec<u8>>,
         codes: Vec<(Vec<u8>, Vec<u8>)>,
         words: u32,
-        expires: bool,
+        deadline_ms: Option<u64>,
     ) -> Self {
         let all_codes: Vec<_> = codes
             .iter()
             .flat_map(|(term, codes)| [&term[..], codes])
             .collect();
-        let mut record = vec![if expires { EXPIRES } else { 0 }];
+        if let Some(at_ms) = deadline_ms {
+            terms.insert([&[DEADLINE][..], &second_of(at_ms).to_be_bytes()].concat());
+        }
+        let mut record = vec![if deadline_ms.is_some() { EXPIRES } else { 0 }];
         record.extend_from_slice(&words.to_le_bytes());
         record.extend_from_slice(&xxh3_128(&all_codes.concat()).to_le_bytes());
-        for term in terms {
+        for term in &terms {
             record.extend_from_slice(&(term.len() as u16).to_le_bytes());
             record.extend_from_slice(term);
         }
@@ -284,4 +302,18 @@ pub fn changes<'a>(
         }
     }
     changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_deadline() {
+        let entries = Entries::oversized(Some(258_999));
+        let record = entries.record();
+        assert_eq!(&record[TERMS_AT..], b"\x09\0d\0\0\0\0\0\0\x01\x02\x01\0x");
+        assert_eq!((record[0], deadline_of(record)), (EXPIRES, Some(258)));
+        assert_eq!(deadline_of(Entries::oversized(None).record()), None);
+    }
 }

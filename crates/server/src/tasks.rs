@@ -9,7 +9,8 @@ use firn_replica::Node;
 use firn_replica::tasks;
 use firn_service::Core;
 use firn_service::error::Result;
-use firn_service::redis::search::{Swept, Upkeep};
+use firn_service::redis::reclaim::Reclaimer;
+use firn_service::redis::search::Upkeep;
 use firn_service::store::expiry::EXPIRY_INTERVAL;
 use tokio::sync::watch;
 
@@ -37,9 +38,8 @@ pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Ph
     let task = tasks
         .register("garbage_collection")
         .time_limit(LONG_TIME_LIMIT);
-    task.spawn(|task| collect_garbage(core.clone(), phase.clone(), task));
-    let task = tasks.register("field_expiry").periodic();
-    task.spawn(|task| expire_fields(core.clone(), phase.clone(), task));
+    let field_task = tasks.register("field_expiry").periodic();
+    task.spawn(|task| reclaim(core.clone(), phase.clone(), task, field_task));
     let task = tasks.register("indexing").time_limit(LONG_TIME_LIMIT);
     task.spawn(|task| maintain_indexes(core.clone(), phase.clone(), task));
     let task = tasks.register(CHECKPOINT_CLEANUP).periodic();
@@ -238,34 +238,26 @@ async fn record_history(
     }
 }
 
-/// Deletes expired hash fields.
-async fn expire_fields(core: Core, mut phase: watch::Receiver<Phase>, task: Task) {
-    /// Each pass looks into every namespace. Pausing this many times as long keeps it below 10 % of one CPU.
-    const PAUSE_FACTOR: u32 = 10;
-    let clock = core.store().clock();
+/// Runs the reclaimer, which reports the expiry of hash fields as a task of its own.
+async fn reclaim(core: Core, mut phase: watch::Receiver<Phase>, task: Task, field_task: Task) {
+    let mut reclaimer = Reclaimer::new(Arc::clone(core.redis()));
     let mut delay = EXPIRY_INTERVAL;
     while pause(&mut phase, delay).await {
-        let began = clock.monotonic();
-        let expired = core.expire_fields().await;
-        record_run(&task, &core, &expired);
-        let took = clock.monotonic().saturating_sub(began);
-        delay = match expired {
-            Ok(true) => Duration::ZERO,
-            Ok(false) => (took * PAUSE_FACTOR).clamp(EXPIRY_INTERVAL, SECOND),
-            Err(_) => SECOND,
-        };
+        task.start();
+        let round = reclaimer.round(&core).await;
+        record_run(&task, &core, &round.garbage);
+        record_run(&field_task, &core, &round.fields);
+        delay = round.pause;
     }
 }
 
-/// Builds secondary indexes, and deletes the entries that no longer count.
+/// Builds secondary indexes, indexes marked keys, and deletes dropped indexes.
 async fn maintain_indexes(core: Core, mut phase: watch::Receiver<Phase>, task: Task) {
     const MIN_PAUSE: Duration = Duration::from_millis(100);
     /// Pausing this many times as long as a step that found nothing keeps such steps below 2 % of one CPU.
     const IDLE_FACTOR: u32 = 50;
-    const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
     let mut delay = MIN_PAUSE;
     let mut kept = None;
-    let mut next_sweep = tokio::time::Instant::now();
     while pause(&mut phase, delay).await {
         delay = MIN_PAUSE;
         if !core.store().backend.is_leader() || !core.redis().has_had_indexes() {
@@ -275,50 +267,20 @@ async fn maintain_indexes(core: Core, mut phase: watch::Receiver<Phase>, task: T
         let redis = Arc::clone(core.redis());
         let mut upkeep: Upkeep = kept.take().unwrap_or_default();
         let began = tokio::time::Instant::now();
-        let sweeps = began >= next_sweep;
-        let step = move || {
-            let has_more = upkeep.step(&redis)?;
-            let swept = (sweeps && !has_more).then(|| upkeep.sweep(&redis));
-            Ok((has_more, swept.transpose()?, upkeep))
-        };
+        let step = move || Ok((upkeep.step(&redis)?, upkeep));
         task.start();
         let stepped = core.store().blocking(step).await;
         record_run(&task, &core, &stepped);
-        let Ok((has_more, swept, upkeep)) = stepped else {
+        let Ok((has_more, upkeep)) = stepped else {
             delay = SECOND;
             continue;
         };
         kept = Some(upkeep);
-        let took = began.elapsed();
-        delay = match swept {
-            _ if has_more => Duration::ZERO,
-            Some(Swept::Garbage) => took,
-            _ => (took * IDLE_FACTOR).clamp(MIN_PAUSE, SECOND),
+        delay = if has_more {
+            Duration::ZERO
+        } else {
+            (began.elapsed() * IDLE_FACTOR).clamp(MIN_PAUSE, SECOND)
         };
-        if swept == Some(Swept::Finished) {
-            next_sweep = began + SWEEP_INTERVAL;
-        }
-    }
-}
-
-/// Garbage-collects unreachable collections.
-async fn collect_garbage(core: Core, mut phase: watch::Receiver<Phase>, task: Task) {
-    const MIN_PAUSE: Duration = Duration::from_secs(10);
-    /// A pass may visit every large collection. Pausing this many times as long keeps it below 5 % of one CPU.
-    const PAUSE_FACTOR: u32 = 20;
-    let mut delay = MIN_PAUSE;
-    let mut tracker = None;
-    while pause(&mut phase, delay).await {
-        let gc_core = core.clone();
-        let began = tokio::time::Instant::now();
-        task.start();
-        let collected = core
-            .store()
-            .blocking(move || gc_core.redis().collect_new_garbage(tracker))
-            .await;
-        record_run(&task, &core, &collected);
-        tracker = collected.ok().map(|(_, tracker)| tracker);
-        delay = MIN_PAUSE.max(began.elapsed() * PAUSE_FACTOR);
     }
 }
 

@@ -12,8 +12,8 @@ pub use firn_redis::state::{keyspace, parameters};
 pub use firn_redis::syntax::{args, databases, glob, hash_slot, number};
 pub use firn_redis::{
     CommandList, CommandRequest, CommandResponse, DATABASES, DataCommand, DataHandler, Dumped,
-    Form, Watched, database_name, encode_published, error, import, int, reply, script, search,
-    storage, table,
+    Form, Watched, database_name, encode_published, error, import, int, reclaim, reply, script,
+    search, storage, table,
 };
 
 pub use crate::request::command::connection::ConnectionContext as Context;

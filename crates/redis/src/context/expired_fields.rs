@@ -13,6 +13,8 @@ use std::collections::BTreeMap;
 use firn_store::backend::ScopedNamespace;
 use firn_store::txn::job::Upkeep;
 
+/// The command that deletes expired fields.
+pub(crate) const PURGE: &[u8] = b"firn.hpurge";
 /// One step deletes at most this many expired fields of a hash. The background task deletes the others.
 pub(crate) const MAX_DELETED_FIELDS: usize = 1_000;
 

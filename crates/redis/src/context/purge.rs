@@ -7,13 +7,10 @@ use firn_store::backend::expiry::RETRY_LIMIT;
 use firn_store::txn::job::Upkeep;
 
 use super::Context;
-use super::expired_fields::{MAX_DELETED_FIELDS, Met};
+use super::expired_fields::{MAX_DELETED_FIELDS, Met, PURGE};
 use crate::error::{CommandResult, read_or_stop};
 use crate::pubsub::event::Event;
 use crate::syntax::args::ArgBuffer;
-
-/// The command that deletes expired fields.
-const PURGE: &[u8] = b"firn.hpurge";
 
 impl Context {
     /// The time by which fields expire, in Unix milliseconds.

@@ -17,6 +17,7 @@ use firn_store::waiting::as_running;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
+use crate::context::expired_fields::PURGE;
 use crate::context::supervisor::Supervisor;
 use crate::context::wait::Unblock;
 use crate::error::CommandError;
@@ -58,6 +59,13 @@ async fn withdraw_after(wait: Option<Duration>, is_claimed: &AtomicBool) {
     pending().await
 }
 
+/// Whether a request writes, and is not the reclaimer's own.
+#[cold]
+fn waits_for_reclaimer(request: &CommandRequest) -> bool {
+    let first = request.commands.commands().next();
+    request.writes() && first.is_none_or(|(_, args)| args.iter().next() != Some(PURGE))
+}
+
 impl Redis {
     /// Runs a request here, even if another node is the leader.
     pub async fn execute_here(
@@ -81,6 +89,9 @@ impl Redis {
             waits_since_ms: job.since_ms,
             is_forwarded: origin.is_from_other_node,
         };
+        if self.backlog.has_debt() && !origin.only_resolves && waits_for_reclaimer(request) {
+            Box::pin(self.backlog.wait(origin.max_wait)).await;
+        }
         // A scan would otherwise run twice, before and after a read barrier.
         let needs_barrier = !options.is_fresh && self.store.needs_read_barrier() && request.scans();
         if needs_barrier

@@ -73,7 +73,7 @@ impl Context {
         Ok(fields)
     }
 
-    /// What a key of the selected database holds, if it has the schema's type, and whether it has an expiry. Of a hash
+    /// What a key of the selected database holds, if it has the schema's type, and its deadline. Of a hash
     /// it reads the fields with these `names`, or else all, that have not expired by `now_ms`.
     pub(crate) fn read_content(
         &mut self,
@@ -81,12 +81,12 @@ impl Context {
         key: &[u8],
         names: Option<&[&[u8]]>,
         now_ms: u64,
-    ) -> Result<Option<(Content, bool)>, CommandError> {
+    ) -> Result<Option<(Content, Option<u64>)>, CommandError> {
         if schema.key_type == KeyType::Json {
             let found = unless_wrong_type(Document::view(self, key))?;
             return Ok(found.map(|document| {
-                let expires = document.expiry.is_some();
-                (Content::Json(document.into_text()), expires)
+                let deadline_ms = document.expiry.map(|expiry| expiry.at_ms);
+                (Content::Json(document.into_text()), deadline_ms)
             }));
         }
         let Some(hash) = unless_wrong_type(Collection::view(self, key, Type::Hash))?.map(Fields)
@@ -96,7 +96,10 @@ impl Context {
         let fields = self.read_fields(&hash, names, now_ms)?;
         let is_alive = |stored: &[u8]| value_of(stored, now_ms).is_some();
         let exists = !fields.is_empty() || !hash.may_expire() || hash.any(self, is_alive)?;
-        Ok(exists.then_some((Content::Hash(fields), hash.0.expiry.is_some())))
+        Ok(exists.then_some((
+            Content::Hash(fields),
+            hash.0.expiry.map(|expiry| expiry.at_ms),
+        )))
     }
 
     /// The entries that a key of the selected database needs. `None` if it is no document of the schema's type.
@@ -108,7 +111,8 @@ impl Context {
         match self.read_entries(schema, key) {
             // This would fail again each time, and so stop the build and every write of the key.
             Err(CommandError::Failed(error)) if self.exceeds_budget(&error) => {
-                Ok(Some(Entries::oversized(true)))
+                let expiry = self.view(key)?.and_then(|found| found.expiry);
+                Ok(Some(Entries::oversized(expiry.map(|expiry| expiry.at_ms))))
             }
             other => other,
         }
@@ -125,7 +129,8 @@ impl Context {
         key: &[u8],
     ) -> Result<Option<Entries>, CommandError> {
         // Expired fields count too, so that the entries do not depend on the time.
-        let Some((content, expires)) = self.read_content(schema, key, Some(&schema.fields()), 0)?
+        let Some((content, deadline_ms)) =
+            self.read_content(schema, key, Some(&schema.fields()), 0)?
         else {
             return Ok(None);
         };
@@ -133,6 +138,6 @@ impl Context {
         if content.bytes() >= MIN_COUNTED_BYTES {
             self.memory().add(content.bytes())?;
         }
-        Ok(Some(Entries::new(schema, key, &content, expires)))
+        Ok(Some(Entries::new(schema, key, &content, deadline_ms)))
     }
 }

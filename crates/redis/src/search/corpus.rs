@@ -69,7 +69,7 @@ impl std::fmt::Debug for Source<'_> {
 }
 
 /// A context that reads one namespace of a snapshot, with all permissions.
-pub(super) fn reader(
+pub(crate) fn reader(
     redis: &Arc<Redis>,
     db: &Db,
     snapshot: &Snapshot,
@@ -90,7 +90,7 @@ pub(super) fn reader(
 }
 
 /// The error for a document that such a context cannot read.
-pub(super) fn unreadable(key: &[u8], failure: CommandError) -> Error {
+pub(crate) fn unreadable(key: &[u8], failure: CommandError) -> Error {
     match failure {
         CommandError::Failed(error) => *error,
         _ => {

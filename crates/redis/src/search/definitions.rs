@@ -38,7 +38,7 @@ impl Redis {
     }
 
     /// The definitions in a snapshot of `db`. May block.
-    pub(super) fn definitions_in(&self, db: &Db, snapshot: &Snapshot) -> Result<Arc<Definitions>> {
+    pub(crate) fn definitions_in(&self, db: &Db, snapshot: &Snapshot) -> Result<Arc<Definitions>> {
         let Some(namespace) = find_namespace(db, DEFINITIONS)? else {
             return Ok(Arc::default());
         };

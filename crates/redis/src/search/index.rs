@@ -16,7 +16,7 @@ use firn_replica::shard::Span;
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::{index_marks, wire_struct};
 use firn_search::Schema;
-use firn_search::entries::RECORD;
+use firn_search::entries::{DEADLINE, RECORD};
 
 /// The key of all definitions.
 pub(super) const LIST: &[u8] = b"list";
@@ -69,21 +69,26 @@ impl Wire for Index {
 }
 
 /// The keys that begin with `prefix`.
-pub(super) fn span_of(prefix: &[u8]) -> Span {
+pub(crate) fn span_of(prefix: &[u8]) -> Span {
     Span::new(prefix, prefix_end(prefix).as_deref())
 }
 
 impl Index {
     /// The length of the prefix of an index's keys.
-    pub(super) const PREFIX_BYTES: usize = 1 + size_of::<u64>();
+    pub(crate) const PREFIX_BYTES: usize = 1 + size_of::<u64>();
 
     /// A key of this index.
-    pub(super) fn key(&self, [first, second]: [&[u8]; 2]) -> Vec<u8> {
+    pub(crate) fn key(&self, [first, second]: [&[u8]; 2]) -> Vec<u8> {
         [&[INDEX][..], &self.id.to_le_bytes(), first, second].concat()
     }
 
-    pub(super) fn record_key(&self, key: &[u8]) -> Vec<u8> {
+    pub(crate) fn record_key(&self, key: &[u8]) -> Vec<u8> {
         self.key([&[RECORD], key])
+    }
+
+    /// The prefix of the entries that list documents by their deadlines.
+    pub(crate) fn deadline_prefix(&self) -> Vec<u8> {
+        self.key([&[DEADLINE], &[]])
     }
 
     pub(super) fn build_key(&self) -> Vec<u8> {

@@ -1,7 +1,7 @@
 //! Writes the entries of the documents that a step has changed, in the same transaction.
 
 use firn_replica::index_marks::ENTRIES;
-use firn_search::entries::{Entries, changes};
+use firn_search::entries::{Entries, changes, deadline_of};
 use firn_store::backend::ScopedNamespace;
 use firn_store::budget::Usage;
 use firn_store::txn::job::Upkeep;
@@ -128,6 +128,12 @@ impl Context {
         let old = old.as_ref().map(|old| &*old.value);
         if old == new.as_ref().map(Entries::record) {
             return Ok(());
+        }
+        let expires = new
+            .as_ref()
+            .is_some_and(|new| deadline_of(new.record()).is_some());
+        if expires && old.and_then(deadline_of).is_none() {
+            self.redis().backlog.record_queued();
         }
         let changes = changes(&key, old, new.as_ref());
         self.spend(changes.len() * cost::ACCESS)?;

@@ -9,8 +9,8 @@ use firn_replica::index_marks::ENTRIES;
 use firn_store::access::Caller;
 use firn_store::txn::job::{Job, JobOptions, JobStep, Txn};
 
+use super::Upkeep;
 use super::planted::{Bug, PLANTED};
-use super::{Swept, Upkeep};
 use crate::execute::job::CommandJob;
 use crate::state::Redis;
 use crate::testing::{ADMIN, call, redis, request_of, run};
@@ -18,11 +18,10 @@ use crate::testing::{ADMIN, call, redis, request_of, run};
 const KEYS: u64 = 12;
 const TAGS: u64 = 3;
 
-/// Runs the background work until nothing is left to do.
+/// Runs the upkeep until nothing is left to do.
 fn settle(redis: &Arc<Redis>) {
     let mut upkeep = Upkeep::default();
     while upkeep.step(redis).unwrap() {}
-    while upkeep.sweep(redis).unwrap() != Swept::Finished {}
 }
 
 fn entry_count(redis: &Redis) -> usize {
@@ -118,7 +117,7 @@ async fn first_difference(seed: u64, name: &str) -> Option<String> {
             }
             _ => {
                 upkeep.step(&redis).unwrap();
-                upkeep.sweep(&redis).unwrap();
+                redis.collect_garbage().await.unwrap();
                 continue;
             }
         };
@@ -180,7 +179,7 @@ async fn garbage_and_dropped_indexes_leave_no_entries() {
     write_plainly(&redis, "2", true);
     run(&redis, "PEXPIRE 3 1").await;
     redis.store.clock().sleep(Duration::from_secs(1));
-    settle(&redis);
+    redis.collect_garbage().await.unwrap();
     assert_eq!(entry_count(&redis), 19);
     assert_eq!(run(&redis, "FLUSHDB").await, "+OK");
     assert_eq!(run(&redis, "FT.INFO i").await, "-Unknown index name");

@@ -5,18 +5,15 @@ use std::sync::Arc;
 use firn_engine::{Namespace, ScanOptions, SeqNo};
 use firn_replica::index_marks::{ENTRIES, MARK, read_mark};
 use firn_replica::shard::Span;
-use firn_search::entries;
 use firn_store::Store;
 use firn_store::backend::find_namespace;
 use firn_store::error::Result;
 use firn_store::range::successor;
 
-use crate::search::content::type_of;
 use crate::search::index::{INDEX, Index, encode_position, span_of};
 use crate::search::reindex::Reindexer;
 use crate::state::Redis;
-use crate::storage::Type;
-use crate::storage::gc::Custody;
+use crate::storage::view::{Custody, View};
 
 /// A step looks at no more keys.
 const KEYS_PER_STEP: usize = if cfg!(test) { 4 } else { 1_024 };
@@ -28,25 +25,12 @@ type Key = Vec<u8>;
 /// Where the background work continues. It may be lost at any time.
 #[derive(Debug, Default)]
 pub struct Upkeep {
-    /// The stamp of definitions whose indexes are all built, and beside which no other index has entries.
+    /// The stamp of definitions beside which no other index has entries.
     settled: Option<Vec<u8>>,
     /// The first mark that the current round has not looked at.
     next_mark: Vec<u8>,
-    /// The same for the records of all indexes. Empty between two sweeps.
-    next_record: Vec<u8>,
-    /// The store's version before the last sweep, unless that has left something that can become garbage by itself.
-    swept_at: Option<SeqNo>,
-}
-
-/// What a step of a sweep has done.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Swept {
-    /// It has deleted garbage.
-    Garbage,
-    /// It has found none.
-    Nothing,
-    /// The sweep has ended.
-    Finished,
+    /// A version of the store at which nothing was left to do.
+    idle_at: Option<SeqNo>,
 }
 
 impl Reindexer<'_> {
@@ -81,7 +65,7 @@ impl Reindexer<'_> {
             keys_only: true,
             ..span.scan_options()
         };
-        let mut scan = self.snapshot.scan(namespace, options)?;
+        let mut scan = self.view.snapshot.scan(namespace, options)?;
         let mut keys = Vec::new();
         for _ in 0..KEYS_PER_STEP {
             if !scan.next()? {
@@ -96,7 +80,7 @@ impl Reindexer<'_> {
 
     /// Indexes the next keys of a span that the build has not passed.
     fn build(&mut self, index: &Index, span: &Span) -> Result<()> {
-        let Some(namespace) = find_namespace(&self.db, &index.namespace)? else {
+        let Some(namespace) = find_namespace(&self.view.db, &index.namespace)? else {
             self.replace(&index.build_key(), Some(&encode_position(None)))?;
             return self.commit().map(drop);
         };
@@ -106,7 +90,7 @@ impl Reindexer<'_> {
                 next = keys.drain(at..).next();
                 break;
             }
-            match self.custody(&namespace, &keys[at]) {
+            match self.view.custody(&namespace, &keys[at]) {
                 Custody::Owned => self.reindex(index, &namespace, &keys[at], false)?,
                 _ => self.mark(&namespace, &keys[at])?,
             }
@@ -127,6 +111,7 @@ impl Reindexer<'_> {
         let mut are_built = true;
         for index in &Arc::clone(&self.definitions).all {
             let position = self
+                .view
                 .snapshot
                 .get(&self.entries.namespace, &index.build_key())?;
             let unbuilt = index.unbuilt_spans(position.as_deref());
@@ -157,7 +142,7 @@ impl Reindexer<'_> {
                 .filter(|index| index.covers(namespace.name(), key))
             {
                 if matches!(
-                    self.custody(namespace, key),
+                    self.view.custody(namespace, key),
                     Custody::Locked | Custody::Arriving
                 ) {
                     return Ok(());
@@ -187,33 +172,6 @@ impl Reindexer<'_> {
         }
         Ok(())
     }
-
-    /// Removes the entries of a record's key if it holds no document. Returns whether it may still expire.
-    fn sweep(
-        &mut self,
-        index: &Index,
-        namespace: &Namespace,
-        key: &[u8],
-        record: &[u8],
-    ) -> Result<bool> {
-        let is_garbage = match self.custody(namespace, key) {
-            Custody::Locked | Custody::Arriving => false,
-            Custody::Foreign => true,
-            Custody::Owned => {
-                let found = self
-                    .snapshot
-                    .get_part(namespace, key, &|len| 0..len.min(1))?;
-                let value = found.as_ref().map(|found| &found.entry.value);
-                value.is_none_or(|value| {
-                    !value.is_typed() || Type::of(value) != Some(type_of(&index.schema))
-                })
-            }
-        };
-        if is_garbage {
-            self.reindex(index, namespace, key, false)?;
-        }
-        Ok(!is_garbage && entries::expires(record))
-    }
 }
 
 impl Upkeep {
@@ -223,17 +181,26 @@ impl Upkeep {
             return Ok(false);
         }
         redis.store.create_system_namespace(ENTRIES)?;
-        let Some(mut work) = Reindexer::new(redis)? else {
+        let Some(view) = View::of(&redis.store) else {
             return Ok(false);
         };
-        let _instant = work.db.freeze_and_pin_time();
-        let has_marks = self.resolve_next_marks(&mut work)?;
-        if self.settled.as_ref() == Some(&work.definitions.stamp) {
-            return Ok(has_marks);
+        let version = Some(view.snapshot.seqno());
+        if self.idle_at == version {
+            return Ok(false);
         }
+        let Some(mut work) = Reindexer::new(redis, view)? else {
+            return Ok(false);
+        };
+        let _instant = work.view.db.freeze_and_pin_time();
+        let has_marks = self.resolve_next_marks(&mut work)?;
+        let is_settled = self.settled.as_ref() == Some(&work.definitions.stamp);
+        // Even then, because the reclaimer clears an index whose namespace was dropped.
         let are_built = work.build_all(redis)?;
-        if are_built && work.delete_dropped()? {
+        if are_built && !is_settled && work.delete_dropped()? {
             self.settled = Some(work.definitions.stamp.clone());
+        }
+        if are_built && is_settled && !work.scan(&span_of(&[MARK]))?.next()? {
+            self.idle_at = version;
         }
         Ok(has_marks || !are_built)
     }
@@ -250,60 +217,9 @@ impl Upkeep {
         if marks.len() == KEYS_PER_STEP {
             self.next_mark = successor(scan.key());
         }
-        let namespaces = work.db.namespaces();
+        let namespaces = work.view.db.namespaces();
         work.resolve_marks(&namespaces, &marks)?;
         Ok(marks.len() == KEYS_PER_STEP)
-    }
-
-    /// Looks at the next records, and deletes those without a document. Blocks.
-    pub fn sweep(&mut self, redis: &Arc<Redis>) -> Result<Swept> {
-        let work = redis
-            .store
-            .backend
-            .is_leader()
-            .then(|| Reindexer::new(redis));
-        let Some(mut work) = work.transpose()?.flatten() else {
-            return Ok(Swept::Finished);
-        };
-        let _instant = work.db.freeze_and_pin_time();
-        let version = Some(work.snapshot.seqno());
-        if self.next_record.is_empty() && std::mem::replace(&mut self.swept_at, version) == version
-        {
-            return Ok(Swept::Finished);
-        }
-        let from = Span::new(&std::mem::take(&mut self.next_record), None);
-        let definitions = Arc::clone(&work.definitions);
-        let left = definitions
-            .all
-            .iter()
-            .filter_map(|index| Some((span_of(&index.record_key(&[])).intersect(&from)?, index)));
-        let Some((span, index)) = left.min_by(|(a, _), (b, _)| a.start.cmp(&b.start)) else {
-            return Ok(Swept::Finished);
-        };
-        self.next_record = span.end.clone().unwrap_or_default();
-        let Some(namespace) = find_namespace(&work.db, &index.namespace)? else {
-            return Ok(Swept::Nothing);
-        };
-        let prefix_len = index.record_key(&[]).len();
-        let mut scan = work.scan(&span)?;
-        let mut count = 0;
-        while scan.next()? {
-            if count == KEYS_PER_STEP || work.is_full() {
-                self.next_record = scan.key().to_vec();
-                break;
-            }
-            count += 1;
-            if work.sweep(index, &namespace, &scan.key()[prefix_len..], scan.value())? {
-                self.swept_at = None;
-            }
-        }
-        let swept = if work.batch.is_empty() {
-            Swept::Nothing
-        } else {
-            Swept::Garbage
-        };
-        work.commit()?;
-        Ok(swept)
     }
 }
 

@@ -1,5 +1,6 @@
 //! [`Redis`]: the state that the commands of all clients share.
 
+pub mod backlog;
 pub mod cursors;
 pub mod key_counts;
 pub mod keyspace;
@@ -24,6 +25,7 @@ use tokio::runtime::Handle;
 
 use crate::pubsub::message::Subscribers;
 use crate::search::index::Definitions;
+use crate::state::backlog::Backlog;
 use crate::state::cursors::Cursors;
 use crate::state::key_counts::KeyCounts;
 use crate::state::key_counts::summary::Summaries;
@@ -44,6 +46,8 @@ pub trait CreateNamespace: Send + Sync {
 pub struct Redis {
     /// The data.
     pub store: Arc<Store>,
+    /// How far the reclaimer is behind.
+    pub backlog: Backlog,
     cursors: Cursors,
     pub(crate) key_counts: KeyCounts,
     pub(crate) key_summaries: Summaries,
@@ -80,6 +84,7 @@ impl Redis {
     /// Creates the state, without scripts or cursors.
     pub fn new(store: Arc<Store>) -> Arc<Self> {
         Arc::new(Self {
+            backlog: Backlog::default(),
             store,
             cursors: Cursors::default(),
             key_counts: KeyCounts::default(),

@@ -27,8 +27,8 @@
 //!
 //! **The id** is chosen at random when the collection becomes external and is never reused. Deleting a collection also
 //! deletes its subkeys, with one range delete if there are many. If the key is removed without being read (by a plain
-//! `SET`, expiry or a range delete), the subkeys stay until garbage collection ([`crate::storage::gc`]) finds that
-//! their metadata is gone.
+//! `SET`, expiry or a range delete), the subkeys stay until the [reclaimer](crate::reclaim) finds that their
+//! metadata is gone. [`pointers`] lead it to collections that expire or were renamed.
 //!
 //! `COPY` and the `*STORE` commands write the subkeys of a large result ahead of its metadata, in `chunks`.
 //!
@@ -47,7 +47,6 @@ pub(crate) mod cursor;
 pub mod document;
 mod external;
 mod format;
-pub mod gc;
 pub mod hash;
 pub(crate) mod inline;
 pub mod kind;
@@ -55,6 +54,7 @@ pub(crate) mod list;
 mod long_members;
 mod paged;
 mod pages;
+pub mod pointers;
 mod position;
 pub mod rank_index;
 mod ranked;
@@ -67,6 +67,7 @@ mod tombstones;
 pub mod transfer;
 pub mod ttl_index;
 pub mod unfinished;
+pub(crate) mod view;
 pub(crate) mod zset;
 
 use std::cell::Cell;
@@ -82,7 +83,6 @@ use firn_store::txn::write_set::Bytes;
 pub(crate) use inline::InlineTable;
 pub use kind::type_name;
 pub(crate) use kind::{Type, value_kind};
-pub(crate) use pages::page_prefix;
 use parking_lot::Mutex;
 pub(crate) use short_bytes::{from_ordered, ordered};
 
@@ -93,6 +93,7 @@ use crate::pubsub::event::notify;
 use crate::storage::chunks::ChunkWriter;
 use crate::storage::cursor::{Cursor, PAGE_BYTES};
 use crate::storage::pages::{Layout, Pages};
+use crate::storage::pointers::Pointers;
 use crate::storage::rank_index::RankIndex;
 use crate::storage::short_bytes::ShortBytes;
 use crate::storage::tombstones::Deletions;
@@ -147,6 +148,8 @@ pub struct Collection {
     /// Set by [`Collection::write_in_chunks`].
     chunks: Option<Arc<Mutex<ChunkWriter>>>,
     deletions: Cell<Deletions>,
+    /// The pointers that belong to the stored metadata.
+    pub(crate) pointers: Pointers,
 }
 
 impl Collection {
@@ -161,6 +164,7 @@ impl Collection {
             pages: None,
             chunks: None,
             deletions: Cell::default(),
+            pointers: Pointers::default(),
         })
     }
 
@@ -209,6 +213,7 @@ impl Collection {
             0 => None,
             _ => Some(r.bytes()?.to_vec()),
         };
+        collection.pointers = Pointers::new(id, expiry.map(|it| it.at_ms), owner.is_some());
         let mut external = External::new(key, id, owner, r.varint_u64()?);
         collection.meta = ShortBytes::from_slice(r.bytes()?);
         match form {
@@ -446,6 +451,7 @@ impl Collection {
         }
         self.move_if_due(s)?;
         self.update_pages(s)?;
+        self.update_pointers(s)?;
         let mut metadata = std::mem::take(&mut s.metadata_buffer);
         metadata.clear();
         metadata.reserve(METADATA_BYTES);
@@ -456,6 +462,31 @@ impl Collection {
         written
     }
 
+    /// Writes the pointers that the metadata needs, which the caller must then store.
+    #[inline]
+    fn update_pointers(&mut self, s: &mut Context) -> CommandResult {
+        let deadline_ms = self.expiry.map(|expiry| expiry.at_ms);
+        let (new, marker) = match (&self.rows, &self.pages) {
+            (Elements::External(external), _) => {
+                let is_renamed = external.owner.is_some();
+                (
+                    Pointers::new(external.id(), deadline_ms, is_renamed),
+                    external.prefix(),
+                )
+            }
+            (_, Some(pages)) => (
+                Pointers::new(pages.location.id, deadline_ms, false),
+                &pages.location.prefix[..],
+            ),
+            (_, None) => (Pointers::default(), &[][..]),
+        };
+        if new != self.pointers {
+            self.pointers.replace(s, &self.key, new, marker)?;
+            self.pointers = new;
+        }
+        Ok(())
+    }
+
     /// Deletes the metadata and all subkeys.
     pub(crate) fn delete(&self, s: &mut Context) -> CommandResult {
         s.delete(&self.key)?;
@@ -463,6 +494,7 @@ impl Collection {
     }
 
     fn delete_subkeys(&self, s: &mut Context) -> CommandResult {
+        self.pointers.delete(s, &self.key)?;
         if let Some(pages) = self.pages.as_ref().or(self.unread_pages().as_ref()) {
             return pages.delete(s);
         }
@@ -624,6 +656,7 @@ impl Collection {
         let mut other = Box::new(self.clone());
         other.key = ShortBytes::from_slice(to);
         other.pages = None;
+        other.pointers = Pointers::default();
         if let Elements::Inline(table) = &mut other.rows {
             table.mark_all_new();
         }
@@ -632,6 +665,7 @@ impl Collection {
 
     /// Returns the loaded collection under the key `to`, and updates the marker subkey or deletes the pages.
     pub(crate) fn renamed(&self, s: &mut Context, to: &[u8]) -> Result<Box<Self>, CommandError> {
+        self.pointers.delete(s, &self.key)?;
         if let Some(pages) = &self.pages {
             pages.delete(s)?;
         }
@@ -697,6 +731,21 @@ pub(crate) fn prefix_bounds(prefix: &[u8]) -> Bounds {
 }
 
 impl Context {
+    /// Updates the pointers of a key that was read as `found`, and whose value is about to get another expiry.
+    fn move_deadline(
+        &mut self,
+        key: &[u8],
+        found: &KeyEntry,
+        expiry: Option<Expiry>,
+    ) -> CommandResult {
+        let has_subkeys = found.is_typed && !matches!(*found.value, [_, INLINE_FORM, ..]);
+        if has_subkeys && let Some(mut collection) = Collection::decode(key, found) {
+            collection.expiry = expiry;
+            collection.update_pointers(self)?;
+        }
+        Ok(())
+    }
+
     /// Deletes a key that was read as `found`, including any subkeys.
     pub(crate) fn delete_found(&mut self, key: &[u8], found: &KeyEntry) -> CommandResult {
         if found.is_typed {

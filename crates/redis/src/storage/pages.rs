@@ -81,11 +81,6 @@ impl PageRange {
     }
 }
 
-/// The common prefix of the pages of the collection with this marker.
-pub(crate) fn page_prefix(marker: &[u8]) -> ShortBytes {
-    concat([marker, &[TAG]])
-}
-
 fn page_subkey(location: &Location, number: u64) -> ShortBytes {
     concat([&location.prefix, &[TAG], &ordered(number)])
 }

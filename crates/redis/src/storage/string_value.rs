@@ -158,6 +158,7 @@ impl Context {
         {
             return Segmented::create(self, key, &found.value, expiry);
         }
+        self.move_deadline(key, &found, expiry)?;
         let kind = value_kind(&found.value, found.is_typed);
         self.put_as(key, &found.value, expiry, kind)
     }

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Index entries share a namespace with the subkeys of large collections, none of which starts with `00 00`. Deleting a
-//! whole hash leaves its entries behind; they have no effect when they become due.
+//! whole hash leaves its entries to the [reclaimer](crate::reclaim). They have no effect when they become due.
 
 use std::ops::{Bound, Range};
 
@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
 use crate::storage::{from_ordered, ordered};
 
-const PREFIX: [u8; 2] = [0, 0];
+pub(crate) const PREFIX: [u8; 2] = [0, 0];
 
 /// The subkey and the value of the entry for a field that expires at `at_ms`.
 pub fn row(key: &[u8], field: &[u8], at_ms: u64) -> (Vec<u8>, Vec<u8>) {
@@ -37,8 +37,9 @@ pub(crate) fn insert(
     if old == Some(at_ms) {
         return Ok(());
     }
-    if let Some(old) = old {
-        remove(s, (key, field), old)?;
+    match old {
+        Some(old) => remove(s, (key, field), old)?,
+        None => s.redis().backlog.record_queued(),
     }
     let (row, value) = row(key, field, at_ms);
     s.put_subkey(&row, &value)

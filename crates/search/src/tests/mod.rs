@@ -85,7 +85,7 @@ impl Index {
     fn put(&mut self, key: &str, content: Content) {
         let key = key.as_bytes();
         let old = self.entries.get(&[&[RECORD], key].concat()).cloned();
-        let new = Entries::new(&self.schema, key, &content, false);
+        let new = Entries::new(&self.schema, key, &content, None);
         for (parts, value) in changes(key, old.as_deref(), Some(&new)) {
             match value {
                 Some(value) => self.entries.insert(parts.concat(), value.into()),

@@ -29,11 +29,13 @@ use crate::telemetry::data_disk::DataDisk;
 use crate::telemetry::health;
 use crate::telemetry::history::History;
 use crate::telemetry::metrics::certificates::CertificateCollector;
+use crate::telemetry::metrics::reclaim::ReclaimCollector;
 use crate::telemetry::metrics::shards::{ShardCollector, with_shard_label};
 use crate::telemetry::migrations::{MigrationCollector, Migrations};
 
 mod cache;
 mod certificates;
+mod reclaim;
 mod shards;
 
 /// Labels of the request counter.
@@ -149,6 +151,7 @@ impl Metrics {
             disk: disk.clone(),
         }));
         registry.register_collector(Box::new(ShardCollector(core.clone())));
+        registry.register_collector(Box::new(ReclaimCollector(core.clone())));
         registry.register_collector(Box::new(TaskCollector(Arc::clone(&tasks))));
         let migrations = Migrations::new(core.clone());
         registry.register_collector(Box::new(MigrationCollector(Arc::clone(&migrations))));

@@ -201,7 +201,7 @@ impl NodeObserver for Host {
             loop {
                 sleep(interval).await;
                 // The next pass makes up for one that fails.
-                let _ = core.redis().collect_garbage_async().await;
+                let _ = core.redis().collect_garbage().await;
             }
         });
         if access.serving.lock().contains(&self.cluster) {

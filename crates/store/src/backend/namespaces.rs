@@ -58,14 +58,6 @@ impl Backend {
         })
     }
 
-    /// Like `drop_namespace`, for callers on the blocking pool.
-    pub(crate) fn drop_namespace_blocking(&self, name: &str) -> Result<()> {
-        match self {
-            Self::Local { db, .. } => Ok(db.drop_namespace(name)?),
-            Self::Node(node) => Handle::current().block_on(drop_replicated(&**node, name)),
-        }
-    }
-
     /// Raises the format version to `version`. A cluster is upgraded only if all members support the version. Blocks.
     pub(crate) fn require_format_version(&self, version: u16) -> Result<()> {
         let raised = self.db().need_format_level(version);

@@ -23,11 +23,6 @@ pub fn owner_of_subkey_namespace(name: &str) -> Option<u32> {
 }
 
 impl Store {
-    /// Drops the subkey namespace of a dropped namespace. Blocks.
-    pub fn drop_subkey_namespace(&self, name: &str) -> Result<()> {
-        self.backend.drop_namespace_blocking(name)
-    }
-
     /// The subkey namespace of `owner`, if it exists.
     pub fn subkeys_of(&self, owner: &ScopedNamespace) -> Result<Option<ScopedNamespace>> {
         self.system_namespace(&subkey_namespace_name(owner.id()))

@@ -43,7 +43,12 @@ fn check_subkeys(redis: &Redis) -> usize {
     let expected = std::iter::once(marker.to_vec()).chain(pages.map(|key| key.to_vec()));
     let expected: Vec<_> = expected.collect();
     if expected.len() > 1 {
-        assert_eq!(subkeys(redis), expected);
+        let entry = redis
+            .store
+            .get_newest(&redis.store.default_namespace(ADMIN), b"k");
+        let collection = Collection::of(b"k", &entry.unwrap().unwrap().into()).unwrap();
+        let pointers = collection.pointers.rows(b"k");
+        assert_eq!(subkeys(redis), [&pointers[..], &expected].concat());
     }
     expected.len() - 1
 }
@@ -273,12 +278,12 @@ async fn a_table_that_outgrows_its_pages_becomes_external() {
 async fn pages_that_a_blind_write_has_orphaned_are_collected() {
     let redis = redis();
     let fields = paged_hash(&redis).await;
-    assert_eq!(redis.collect_garbage_async().await.unwrap(), 0);
+    assert_eq!(redis.collect_garbage().await.unwrap(), 0);
     assert_eq!(run(&redis, "hgetall k").await, fields);
     let db = redis.store.engine();
     db.put(b"k", b"string").unwrap();
     let before = db.stats().counters.write_ops;
-    assert_eq!(redis.collect_garbage_async().await.unwrap(), 1);
+    assert_eq!(redis.collect_garbage().await.unwrap(), 1);
     assert_eq!(subkeys(&redis), [[0; 0]; 0]);
     let deletes = db.stats().counters.write_ops - before;
     assert_eq!(deletes, 2, "the marker and the page, not their range");

@@ -2,3 +2,4 @@
 
 mod clock_skew;
 mod overdue;
+mod reclaim;

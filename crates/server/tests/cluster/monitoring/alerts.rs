@@ -309,7 +309,7 @@ async fn failed_flushes_are_reported() {
     }
 }
 
-/// Alerts: FirnLogFailed, FirnErrors
+/// Alerts: FirnLogFailed, FirnErrors, FirnReclaimBehind
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: cargo xtask test"]
 async fn a_failed_log_fails_requests_and_tasks() {
@@ -342,6 +342,7 @@ async fn a_failed_log_fails_requests_and_tasks() {
     faulty
         .until_positive(r#"firn_task_failures_total task="garbage_collection""#)
         .await;
+    assert_eq!(faulty.metric("firn_reclaim_backlog_seconds").await, 9.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -71,10 +71,7 @@ pub(super) async fn subkeys(store: &Store, shard: usize) -> usize {
 
 pub(super) async fn collect_garbage(store: &Store, shard: usize) {
     let core = store.core(store.leader(shard).await);
-    retry("collect", async || {
-        core.redis().collect_garbage_async().await
-    })
-    .await;
+    retry("collect", async || core.redis().collect_garbage().await).await;
 }
 
 pub(super) async fn assert_consistent(store: &Store) {
@@ -170,8 +167,6 @@ pub(super) async fn move_every_type(store: Store, sizes: &[usize]) {
     let expected = read_all(&store, 0, &reads).await;
     assert!(!expected.contains(&Reply::Null));
     collect_garbage(&store, 0).await;
-    // The index also has an entry for each renamed hash under its former key.
-    let stale = sizes.len();
     let rows = subkeys(&store, 0).await;
 
     let collecting = async {
@@ -186,7 +181,9 @@ pub(super) async fn move_every_type(store: Store, sizes: &[usize]) {
     };
     assert_eq!(job.moved_keys, 8 * sizes.len() as u64);
     assert_reads(&store, 1, &reads, &expected).await;
-    assert_eq!(subkeys(&store, 1).await, rows - stale);
+    // The target adds the pointers itself.
+    collect_garbage(&store, 1).await;
+    assert_eq!(subkeys(&store, 1).await, rows);
     assert_eq!(stored(&store, 0, "default").await, 0);
 
     // The element must stay deleted although shard 0 may still have its subkey.

@@ -121,12 +121,7 @@ async fn a_recovered_shard_serves_nothing_until_its_lost_moves_are_repaired() {
     }
     let refused = store.resp((1, 0)).await.line("GET x").await;
     assert!(refused.error().contains("--repair"), "{refused:?}");
-    store
-        .core((1, 0))
-        .redis()
-        .collect_garbage_async()
-        .await
-        .unwrap();
+    store.core((1, 0)).redis().collect_garbage().await.unwrap();
     // Neither shard decides an intent by itself.
     let service = store.service((1, 0));
     let problems = retry("check", async || {

@@ -70,7 +70,7 @@ async fn fail_all_samples(mode: Mode) {
         .filter(|line| mode == Mode::Multi || !blocks(line))
     {
         // Otherwise garbage collection could remove the rows of an overwritten key between two checksums.
-        tokio::task::block_in_place(|| server.service.redis().collect_garbage()).unwrap();
+        server.service.redis().collect_garbage().await.unwrap();
         let failures = fail_at_each_limit(&mut client, mode, line, async |_| stored(&server)).await;
         // The size limit does not apply to a command that only deletes keys.
         let deletes = [

@@ -192,9 +192,7 @@ async fn a_failed_script_leaves_the_string_unchanged() {
         assert!(is_segmented(&server, "s"));
     }
     assert_eq!(client.line("SET s short").await, ok());
-    let core = server.service.clone();
-    let collect = tokio::task::spawn_blocking(move || core.redis().collect_garbage());
-    collect.await.unwrap().unwrap();
+    server.service.redis().collect_garbage().await.unwrap();
     assert_eq!(subkeys(&server).len(), 0);
 }
 

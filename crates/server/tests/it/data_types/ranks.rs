@@ -318,7 +318,7 @@ async fn small_collections_leave_their_tombstones_behind() {
             t.run(format!("{remove} k {}", names(round, ""))).await;
             round += 1;
         }
-        assert_eq!(t.server.service.redis().collect_garbage().unwrap(), 0);
+        assert_eq!(t.server.service.redis().collect_garbage().await.unwrap(), 0);
         let mut found = t.names(read.into()).await;
         found.sort();
         assert_eq!(found.join(" "), names(round, ""));

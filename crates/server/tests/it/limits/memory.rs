@@ -16,8 +16,8 @@ async fn start() -> (Running, Resp) {
     (server, client)
 }
 
-fn collect_garbage(server: &Running) -> usize {
-    tokio::task::block_in_place(|| server.service.redis().collect_garbage()).unwrap()
+async fn collect_garbage(server: &Running) -> usize {
+    server.service.redis().collect_garbage().await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -126,7 +126,7 @@ async fn large_copies_are_complete() {
     // A slow script is restarted on the blocking pool, and leaves the chunks of its first run behind. Garbage
     // collection must not delete the chunks of its final run.
     let before = client.line("LRANGE script 0 -1").await;
-    collect_garbage(&server);
+    collect_garbage(&server).await;
     assert!(!before.items().is_empty() && client.line("LRANGE script 0 -1").await == before);
     server.stop().await;
 }
@@ -173,8 +173,8 @@ async fn the_chunks_of_a_failed_script_are_collected() {
             .contains("on purpose")
     );
     let server = Running::start_in(server.stop().await, memory::set_limits).await;
-    assert!(collect_garbage(&server) > 0);
-    assert_eq!(collect_garbage(&server), 0);
+    assert!(collect_garbage(&server).await > 0);
+    assert_eq!(collect_garbage(&server).await, 0);
     let mut client = Resp::connect(server.resp.unwrap()).await;
     assert_eq!(client.line("GET copy").await.text(), "old");
     assert_eq!(

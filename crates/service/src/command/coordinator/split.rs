@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use firn_engine::Namespace;
 use firn_engine::key::NamespaceId;
-use firn_redis::storage::{Collection, read_prefix, ttl_index};
+use firn_redis::storage::{Collection, pointers, read_prefix, ttl_index};
 use firn_replica::shard::{NamespaceKind, ShardId};
 use firn_shard::routing::part::{Part, Share, reader, subkeys_name};
 use firn_store::backend::batch::Batch;
@@ -75,7 +75,7 @@ impl Reads {
                 let shard = match (read_prefix(key), ttl_index::read(key, value)) {
                     (Some((_, id, _)), _) => shards.get(&id).copied(),
                     (None, Some((hash, _))) => Some(owner_of(users, hash)?),
-                    (None, None) => None,
+                    (None, None) => pointers::id_of(key).and_then(|id| shards.get(&id).copied()),
                 };
                 Ok(shard.map(|shard| (shard, subkeys_name(users.name()).into())))
             })?;

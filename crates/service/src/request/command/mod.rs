@@ -7,12 +7,12 @@
 //! | `receive` | commands that other nodes forward |
 //! | `value` | commands for front ends other than RESP |
 //! | `stream_positions` | fixes the positions from which `XREAD` waits |
-//! | `field_expiry`, `post_restore` | background work that runs as commands |
+//! | `reclaim`, `post_restore` | background work that runs as commands |
 
 pub(crate) mod connection;
 pub(crate) mod execute;
-pub(crate) mod field_expiry;
 pub(crate) mod post_restore;
 pub(crate) mod receive;
+pub(crate) mod reclaim;
 pub(crate) mod stream_positions;
 pub mod value;

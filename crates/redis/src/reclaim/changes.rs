@@ -1,0 +1,178 @@
+//! Reads from the changefeed which keys were written, so that a plain write need not look at what it replaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use firn_engine::watch::{Step, WatchPosition};
+use firn_engine::{Change, Db, SeqNo, Watch, WatchOptions};
+use firn_replica::shard::Span;
+use firn_store::range::successor;
+use firn_store::store::system::owner_of_subkey_namespace;
+
+use crate::reclaim::table::{Table, TableId, Tables};
+use crate::reclaim::visit::{Source, Visit};
+use crate::storage::read_prefix;
+
+/// The memory for the spans that wait for a visit.
+const MAX_BYTES: usize = 4 << 20;
+/// The estimated memory of a span, besides its keys.
+const SPAN_BYTES: usize = 80;
+/// No more of the changefeed is read at a time.
+const MAX_READ_BYTES: usize = 64 << 20;
+
+/// The start and the end of a span.
+type Bounds = (Vec<u8>, Option<Vec<u8>>);
+
+/// Rows that may have become garbage.
+#[derive(Debug, Default)]
+pub(super) struct Suspects {
+    by_table: BTreeMap<TableId, BTreeSet<Bounds>>,
+    bytes: usize,
+    /// Some are missing, so the audit must find them.
+    pub(super) is_incomplete: bool,
+}
+
+impl Suspects {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_table.is_empty() && !self.is_incomplete
+    }
+
+    /// Adds a span, which must have an end.
+    pub(super) fn add(&mut self, table: TableId, span: Span) {
+        let bytes = span.start.len() + span.end.as_ref().map_or(0, Vec::len) + SPAN_BYTES;
+        if self.bytes > MAX_BYTES {
+            self.is_incomplete = true;
+        } else if self
+            .by_table
+            .entry(table)
+            .or_default()
+            .insert((span.start, span.end))
+        {
+            self.bytes += bytes;
+        }
+    }
+
+    fn add_change(&mut self, id: TableId, table: &Table, change: Change<'_>) {
+        let spans = match change {
+            Change::Put { key, .. } | Change::Delete { key } if table.covers(key) => {
+                table.rows_about(key, &successor(key))
+            }
+            Change::DeleteRange { start, end } if start < end => table.rows_about(start, end),
+            // An index belongs to the name, but subkeys are dropped with their own namespace.
+            Change::DropNamespace if matches!(id, TableId::Index { .. }) => vec![table.all_rows()],
+            _ => return,
+        };
+        for span in spans {
+            self.add(id, span);
+        }
+    }
+
+    pub(super) fn into_visits(self) -> Vec<Visit> {
+        let mut visits = Vec::new();
+        for (table, bounds) in self.by_table {
+            let mut spans: Vec<Span> = Vec::new();
+            for (start, end) in bounds {
+                match spans.last_mut() {
+                    Some(last) if last.ends_after(&start) => last.end = last.end.take().max(end),
+                    _ => spans.push(Span { start, end }),
+                }
+            }
+            visits.push(Visit::new(Source::Changes, table, spans));
+        }
+        visits
+    }
+}
+
+/// A place in the changefeed.
+#[derive(Debug, Default)]
+pub(super) struct Follower {
+    /// The writes up to this version were read, or left to the audit.
+    pub(super) version: SeqNo,
+    /// Where the next version is. Without it, the WAL must be searched.
+    position: Option<WatchPosition>,
+}
+
+impl Follower {
+    pub(super) fn after(version: SeqNo) -> Self {
+        Self {
+            version,
+            position: None,
+        }
+    }
+
+    /// Adds the rows about the keys that were written up to `last`, unless those are more than `max_writes`. `tables`
+    /// must be listed after that version. Blocks.
+    pub(super) fn read(
+        &mut self,
+        db: &Db,
+        tables: &Tables,
+        last: SeqNo,
+        max_writes: u64,
+        suspects: &mut Suspects,
+    ) {
+        if last == self.version {
+            return;
+        }
+        let is_worthwhile = last > self.version && last.0 - self.version.0 <= max_writes;
+        let before = std::mem::replace(self, Self::after(last));
+        if tables.by_id.is_empty() {
+            return;
+        }
+        if is_worthwhile && let Some(watch) = before.open(db) {
+            self.position = read_up_to(watch, tables, last, suspects);
+        }
+        suspects.is_incomplete |= self.position.is_none();
+    }
+
+    fn open(&self, db: &Db) -> Option<Watch> {
+        // A watch that starts at the end makes buffered writes readable.
+        let mut watch = db.watch_retained(WatchOptions::default()).ok()?.internal();
+        let Some(position) = self.position else {
+            let options = WatchOptions::from(SeqNo(self.version.0 + 1));
+            return db.watch_retained(options).ok().map(Watch::internal);
+        };
+        watch.seek(position);
+        Some(watch)
+    }
+}
+
+/// Returns the position after `last`. `None` if the changefeed no longer has the changes, or if they are too many.
+fn read_up_to(
+    mut watch: Watch,
+    tables: &Tables,
+    last: SeqNo,
+    suspects: &mut Suspects,
+) -> Option<WatchPosition> {
+    let mut by_owner = BTreeMap::<&str, Vec<_>>::new();
+    for (id, table) in &tables.by_id {
+        by_owner.entry(&table.owner).or_default().push((*id, table));
+    }
+    let mut read_bytes = 0;
+    while watch.next_version() <= last {
+        let batch = match watch.step().ok()? {
+            Step::Batch(batch) => batch,
+            Step::Passed => continue,
+            Step::CaughtUp => return None,
+        };
+        for event in batch.events() {
+            for (id, table) in by_owner.get(event.namespace).into_iter().flatten() {
+                suspects.add_change(*id, table, event.change);
+            }
+            // Chunks are written without their key.
+            if let Change::Put { key, .. } = event.change
+                && let Some(owner) = owner_of_subkey_namespace(event.namespace)
+                && let Some((.., len)) = read_prefix(key)
+            {
+                let end = [&key[..len], &[0xff]].concat();
+                suspects.add(
+                    TableId::Subkeys { owner },
+                    Span::new(&key[..len], Some(&end)),
+                );
+            }
+        }
+        read_bytes += batch.memory_bytes();
+        if suspects.is_incomplete || read_bytes > MAX_READ_BYTES {
+            return None;
+        }
+    }
+    Some(watch.tell())
+}

@@ -1,0 +1,92 @@
+//! Judges the records of an index, and the entries of their deadlines.
+
+use firn_engine::{Namespace, Scan};
+use firn_search::entries;
+use firn_store::backend::batch::Batch;
+use firn_store::error::Result;
+
+use crate::reclaim::findings::{Judge, Verdict};
+use crate::search::content::type_of;
+use crate::search::index::{Index, span_of};
+use crate::search::reindex::Reindexer;
+use crate::storage::Type;
+use crate::storage::view::Custody;
+
+pub(super) struct RecordJudge<'a> {
+    pub(super) work: Reindexer<'a>,
+    pub(super) index: &'a Index,
+    /// The namespace of the documents. `None` if it was dropped.
+    pub(super) owner: Option<Namespace>,
+}
+
+impl RecordJudge<'_> {
+    /// Removes the entries of a key that holds no document, and corrects the deadline of one that does.
+    fn judge_record(&mut self, owner: &Namespace, key: &[u8], record: &[u8]) -> Result<Verdict> {
+        let view = &self.work.view;
+        let found = match view.custody(owner, key) {
+            Custody::Locked | Custody::Arriving => return Ok(Verdict::Undecided),
+            Custody::Foreign => None,
+            Custody::Owned => view.snapshot.get_part(owner, key, &|len| 0..len.min(1))?,
+        };
+        let kind = Some(type_of(&self.index.schema));
+        let document = found
+            .map(|part| part.entry)
+            .filter(|entry| entry.value.is_typed() && Type::of(&entry.value) == kind);
+        let Some(document) = document else {
+            self.work.reindex(self.index, owner, key, false)?;
+            return Ok(Verdict::Garbage);
+        };
+        if entries::deadline_of(record) != document.expires_at_ms.map(entries::second_of) {
+            self.work.reindex(self.index, owner, key, false)?;
+        }
+        Ok(Verdict::Live)
+    }
+
+    /// No condition can keep a namespace from being created again. So the position of the build is deleted too, and
+    /// searches read the documents until the index is built again.
+    fn clear_index(&mut self) -> Result<Verdict> {
+        let all = span_of(&self.index.key([&[], &[]]));
+        let work = &mut self.work;
+        work.batch
+            .delete_range(&work.entries, &all.start, all.end.as_deref())?;
+        Ok(Verdict::Garbage)
+    }
+}
+
+impl Judge for RecordJudge<'_> {
+    fn judge(&mut self, row: &Scan) -> Result<Verdict> {
+        let Some(owner) = self.owner.clone() else {
+            return self.clear_index();
+        };
+        let suffix = row.key().get(Index::PREFIX_BYTES..).unwrap_or_default();
+        if let [entries::RECORD, key @ ..] = suffix {
+            return self.judge_record(&owner, key, row.value());
+        }
+        let Some((second, key)) = entries::read_deadline(suffix) else {
+            return Ok(Verdict::Live);
+        };
+        let work = &mut self.work;
+        match work
+            .view
+            .snapshot
+            .get(&work.entries.namespace, &self.index.record_key(key))?
+        {
+            Some(record) if entries::deadline_of(&record) == Some(second) => {
+                self.judge_record(&owner, key, &record)
+            }
+            // A repair has lost the record.
+            _ => work.replace(row.key(), None).map(|()| Verdict::Garbage),
+        }
+    }
+
+    fn end_of_group(&self, _: &[u8]) -> Option<Vec<u8>> {
+        match self.owner {
+            Some(_) => None,
+            None => span_of(&self.index.key([&[], &[]])).end,
+        }
+    }
+
+    fn batch(&mut self) -> &mut Batch {
+        &mut self.work.batch
+    }
+}

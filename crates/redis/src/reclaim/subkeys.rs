@@ -1,0 +1,306 @@
+//! Judges the rows in a namespace of subkeys: collections, their pointers, and the TTL index of fields.
+//!
+//! The marker of a collection names the key of its metadata. What a snapshot has there decides:
+//!
+//! | The key | The subkeys are deleted |
+//! |---|---|
+//! | has the metadata with this id, or some that cannot be decoded | never |
+//! | has another value, or has left for another shard | always, because the id cannot return |
+//! | is absent | if it is still absent, and the marker is unchanged |
+//! | is locked or arriving | not now |
+//! | is still to come, after [`chunks`] | if nobody here writes them, and the marker is unchanged |
+//!
+//! A key that looks expired may have been renewed by a write that the snapshot lacks. If that write has also renamed
+//! it, the key is still absent, and only the marker shows it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use firn_engine::{Condition, Entry, Namespace, Scan, ScanOptions, SeqNo};
+use firn_io::codec::Reader;
+use firn_replica::planted::{self, Bug};
+use firn_store::backend::ScopedNamespace;
+use firn_store::backend::batch::Batch;
+use firn_store::error::Result;
+use firn_store::txn::write_set::KeyEntry;
+
+use crate::context::Context;
+use crate::reclaim::findings::{ExpiredFields, Findings, Judge, Verdict};
+use crate::search::corpus::{reader, unreadable};
+use crate::state::Redis;
+use crate::storage::hash::{Fields, expiry_of};
+use crate::storage::view::{Custody, View, unchanged, unrestricted};
+use crate::storage::{Collection, Type, chunks, pointers, read_prefix, ttl_index, unfinished};
+
+/// Up to this many subkeys are deleted one by one. Small collections can expire by the million, and as many range
+/// tombstones would slow down every scan.
+const MAX_POINT_DELETES: usize = 32;
+/// No more is read of a value that is not metadata.
+const FIRST_READ_BYTES: usize = 8 << 10;
+
+/// The verdict on a collection.
+enum Fate {
+    /// It needs these pointers.
+    Live(Vec<Vec<u8>>),
+    Garbage,
+    Undecided,
+}
+
+pub(super) struct SubkeyJudge<'a> {
+    redis: &'a Arc<Redis>,
+    view: &'a View,
+    owner: Namespace,
+    subkeys: ScopedNamespace,
+    /// Whether the rows of the TTL index that it gets are due.
+    expires_fields: bool,
+    batch: Batch,
+    expired: ExpiredFields,
+    /// The ids of the collections that the batch deletes.
+    deleted: BTreeSet<u64>,
+    reader: Option<Box<Context>>,
+}
+
+/// The end of a collection's subkeys. Every suffix starts with a tag below 0xff.
+fn end_of(marker: &[u8]) -> Vec<u8> {
+    [marker, &[0xff]].concat()
+}
+
+/// The metadata key that the value of a marker names, if it differs from the key of the subkeys.
+fn marked_key(value: &[u8]) -> Option<&[u8]> {
+    Reader::new(value.strip_prefix(&[1])?).bytes()
+}
+
+impl<'a> SubkeyJudge<'a> {
+    pub(super) fn new(
+        redis: &'a Arc<Redis>,
+        view: &'a View,
+        owner: Namespace,
+        subkeys: Namespace,
+        expires_fields: bool,
+    ) -> Self {
+        Self {
+            redis,
+            view,
+            expired: ExpiredFields {
+                namespace: owner.name().to_owned(),
+                ..ExpiredFields::default()
+            },
+            owner,
+            subkeys: unrestricted(subkeys),
+            expires_fields,
+            batch: Batch::default(),
+            deleted: BTreeSet::new(),
+            reader: None,
+        }
+    }
+
+    pub(super) fn finish(self, findings: &mut Findings) {
+        findings.batch = self.batch;
+        findings.expired = self.expired;
+        findings.collections = self.deleted.len();
+    }
+
+    /// Reads a key. Its value is complete if it is typed.
+    fn metadata(&self, key: &[u8]) -> Result<Option<Entry>> {
+        let snapshot = &self.view.snapshot;
+        let part = snapshot.get_part(&self.owner, key, &|len| 0..len.min(FIRST_READ_BYTES))?;
+        match part.map(|part| part.entry) {
+            Some(entry) if entry.value.is_typed() && entry.value.len() >= FIRST_READ_BYTES => {
+                Ok(snapshot.get_entry(&self.owner, key)?)
+            }
+            entry => Ok(entry),
+        }
+    }
+
+    /// Decides about a collection, and adds the conditions under which garbage stays garbage.
+    fn fate(&mut self, key: &[u8], id: u64, marker: &[u8], version: Option<SeqNo>) -> Result<Fate> {
+        if chunks::is_unfinished(key) {
+            if unfinished::contains(id) {
+                return Ok(Fate::Undecided);
+            }
+            self.batch
+                .require(&self.subkeys, marker, unchanged(version))?;
+            return Ok(Fate::Garbage);
+        }
+        let custody = self.view.custody(&self.owner, key);
+        // The metadata of an arriving collection precedes its subkeys, but it may have expired, and the fence allows
+        // no condition on it.
+        let is_spared = custody == Custody::Arriving && !planted::is(Bug::RowsBeforeHead);
+        if is_spared || custody == Custody::Locked {
+            return Ok(Fate::Undecided);
+        }
+        let Some(entry) = self.metadata(key)?.map(KeyEntry::from) else {
+            if custody == Custody::Owned {
+                self.view.keep_absent(&self.owner, key, &mut self.batch)?;
+                self.batch
+                    .require(&self.subkeys, marker, unchanged(version))?;
+            }
+            return Ok(Fate::Garbage);
+        };
+        Ok(match Collection::of(key, &entry) {
+            Ok(collection) if collection.id() == Some(id) => {
+                Fate::Live(collection.pointers.rows(key))
+            }
+            // A repair may be able to use the subkeys.
+            Err(_) if entry.is_typed => Fate::Live(Vec::new()),
+            _ => Fate::Garbage,
+        })
+    }
+
+    /// Deletes the collection that has this subkey if it is garbage, and else gives it its pointers.
+    fn settle_collection(&mut self, subkey: &[u8]) -> Result<Fate> {
+        let Some((owner, id, len)) = read_prefix(subkey) else {
+            // A later release may have other rows.
+            return Ok(Fate::Live(Vec::new()));
+        };
+        if self.deleted.contains(&id) {
+            return Ok(Fate::Garbage);
+        }
+        let marker = &subkey[..len];
+        let stored = self
+            .view
+            .snapshot
+            .get_entry(&self.subkeys.namespace, marker)?;
+        let key = stored
+            .as_ref()
+            .and_then(|it| marked_key(&it.value))
+            .unwrap_or(&owner);
+        let fate = self.fate(key, id, marker, stored.as_ref().map(|it| it.version))?;
+        match &fate {
+            Fate::Live(rows) => {
+                for row in rows {
+                    if self
+                        .view
+                        .snapshot
+                        .get(&self.subkeys.namespace, row)?
+                        .is_none()
+                    {
+                        self.batch.put(&self.subkeys, row, marker, None)?;
+                    }
+                }
+            }
+            Fate::Garbage => {
+                let before = self.batch.len();
+                // More chunks may be written before the batch.
+                if chunks::is_unfinished(key) || !self.delete_one_by_one(marker)? {
+                    self.batch
+                        .delete_range(&self.subkeys, marker, Some(&end_of(marker)))?;
+                }
+                if self.batch.len() > before {
+                    self.deleted.insert(id);
+                }
+            }
+            Fate::Undecided => {}
+        }
+        Ok(fate)
+    }
+
+    /// Deletes the subkeys of a collection, unless they are too many.
+    fn delete_one_by_one(&mut self, marker: &[u8]) -> Result<bool> {
+        let options = ScanOptions::prefix(marker).keys_only();
+        let mut scan = self.view.snapshot.scan(&self.subkeys.namespace, options)?;
+        let before = self.batch.savepoint();
+        for _ in 0..=MAX_POINT_DELETES {
+            if !scan.next()? {
+                return Ok(true);
+            }
+            self.batch.delete(&self.subkeys, scan.key())?;
+        }
+        self.batch.rollback_to(before);
+        Ok(false)
+    }
+
+    /// Deletes a row, unless it is written again first.
+    fn delete_unchanged(&mut self, row: &Scan) -> Result<Verdict> {
+        let condition = Condition::VersionEquals(row.version());
+        self.batch.require(&self.subkeys, row.key(), condition)?;
+        self.batch.delete(&self.subkeys, row.key())?;
+        Ok(Verdict::Garbage)
+    }
+
+    fn judge_pointer(&mut self, pointer: &Scan) -> Result<Verdict> {
+        match self.settle_collection(pointer.value())? {
+            Fate::Live(rows) if rows.iter().any(|row| row == pointer.key()) => Ok(Verdict::Live),
+            Fate::Live(_) => self.delete_unchanged(pointer),
+            Fate::Undecided => Ok(Verdict::Undecided),
+            Fate::Garbage => {
+                self.batch.delete(&self.subkeys, pointer.key())?;
+                Ok(Verdict::Garbage)
+            }
+        }
+    }
+
+    /// The deadline of a field of an existing hash, even if it has passed.
+    fn deadline_of(&mut self, key: &[u8], field: &[u8]) -> Result<Option<u64>> {
+        let context = match self.reader.take() {
+            Some(context) => context,
+            None => reader(self.redis, &self.view.db, &self.view.snapshot, &self.owner)?,
+        };
+        let context = self.reader.insert(context);
+        let failed = |failure| unreadable(key, failure);
+        let Some(hash) = Fields::view(context, key, Type::Hash).map_err(failed)? else {
+            return Ok(None);
+        };
+        let stored = hash.get(context, field).map_err(failed)?;
+        Ok(stored.as_deref().and_then(expiry_of))
+    }
+
+    fn judge_field(&mut self, row: &Scan) -> Result<Verdict> {
+        let Some((key, field)) = ttl_index::read(row.key(), row.value()) else {
+            return self.delete_unchanged(row);
+        };
+        match self.view.custody(&self.owner, key) {
+            Custody::Owned => {}
+            Custody::Foreign => return self.delete_unchanged(row),
+            Custody::Locked | Custody::Arriving => return Ok(Verdict::Undecided),
+        }
+        if self.expires_fields {
+            return self.expire_field(row.key(), key, field);
+        }
+        let Some(entry) = self.metadata(key)? else {
+            self.view.keep_absent(&self.owner, key, &mut self.batch)?;
+            return self.delete_unchanged(row);
+        };
+        let is_hash = entry.value.is_typed() && Type::of(&entry.value) == Some(Type::Hash);
+        if is_hash && self.deadline_of(key, field)? == ttl_index::expiry_ms(row.key()) {
+            return Ok(Verdict::Live);
+        }
+        self.delete_unchanged(row)
+    }
+
+    fn expire_field(&mut self, row: &[u8], key: &[u8], field: &[u8]) -> Result<Verdict> {
+        // A reserved hash would keep the others waiting.
+        let reservations = &self.redis.store.executor().reservations;
+        if reservations.has_key(self.owner.id(), key) {
+            return Ok(Verdict::Undecided);
+        }
+        let fields = self.expired.hashes.entry(key.to_vec()).or_default();
+        fields.push(field.to_vec());
+        self.batch.delete(&self.subkeys, row)?;
+        Ok(Verdict::Garbage)
+    }
+}
+
+impl Judge for SubkeyJudge<'_> {
+    fn judge(&mut self, row: &Scan) -> Result<Verdict> {
+        if row.key().starts_with(&ttl_index::PREFIX) {
+            return self.judge_field(row);
+        }
+        if pointers::id_of(row.key()).is_some() {
+            return self.judge_pointer(row);
+        }
+        Ok(match self.settle_collection(row.key())? {
+            Fate::Live(_) => Verdict::Live,
+            Fate::Garbage => Verdict::Garbage,
+            Fate::Undecided => Verdict::Undecided,
+        })
+    }
+
+    fn end_of_group(&self, row: &[u8]) -> Option<Vec<u8>> {
+        read_prefix(row).map(|(.., len)| end_of(&row[..len]))
+    }
+
+    fn batch(&mut self) -> &mut Batch {
+        &mut self.batch
+    }
+}

@@ -1,0 +1,201 @@
+//! The tables in which the server stores rows about keys, and their queues.
+
+use std::collections::BTreeMap;
+
+use firn_engine::{Db, Namespace};
+use firn_replica::index_marks::ENTRIES;
+use firn_replica::shard::Span;
+use firn_replica::wire_enum;
+use firn_store::backend::find_namespace;
+use firn_store::error::Result;
+use firn_store::store::system::owner_of_subkey_namespace;
+
+use crate::search::index::{Index, span_of};
+use crate::state::Redis;
+use crate::storage::{from_ordered, ordered, pointers, ttl_index};
+
+const SUBKEYS_OF_EMPTY_KEY: [u8; 2] = [0, 1];
+const SECOND_MS: u64 = 1_000;
+
+/// Identifies a table. **Stored.**
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TableId {
+    Subkeys { owner: u32 },
+    Index { id: u64 },
+}
+wire_enum!(TableId { 1 => Subkeys { owner }, 2 => Index { id } });
+
+impl TableId {
+    /// The next greater ID, if there is one.
+    pub(super) fn successor(self) -> Option<Self> {
+        match self {
+            Self::Subkeys { owner: u32::MAX } => Some(Self::Index { id: 0 }),
+            Self::Subkeys { owner } => Some(Self::Subkeys { owner: owner + 1 }),
+            Self::Index { id } => id.checked_add(1).map(|id| Self::Index { id }),
+        }
+    }
+}
+
+impl Default for TableId {
+    fn default() -> Self {
+        Self::Subkeys { owner: 0 }
+    }
+}
+
+/// What expires at the times of a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Expiring {
+    Fields,
+    Keys,
+}
+
+/// The rows with one prefix, which a deadline follows: in milliseconds for fields, and in seconds for keys.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Queue {
+    pub(super) of: Expiring,
+    prefix: Vec<u8>,
+}
+
+impl Queue {
+    /// When a row is due, in Unix milliseconds. A key is due once its second has ended and another has passed, because
+    /// many keys are written again right after they expire, and each of those would fail a batch.
+    pub(super) fn due_ms(&self, row: &[u8]) -> u64 {
+        let time = row
+            .get(self.prefix.len()..)
+            .and_then(from_ordered)
+            .unwrap_or(0);
+        match self.of {
+            Expiring::Fields => time,
+            Expiring::Keys => time.saturating_add(2).saturating_mul(SECOND_MS),
+        }
+    }
+
+    /// The rows that are due at a time.
+    pub(super) fn due_at(&self, now_ms: u64) -> Span {
+        let end = match self.of {
+            Expiring::Fields => now_ms.saturating_add(1),
+            Expiring::Keys => (now_ms / SECOND_MS).saturating_sub(1),
+        };
+        Span::new(
+            &self.prefix,
+            Some(&[&self.prefix[..], &ordered(end)].concat()),
+        )
+    }
+}
+
+/// The subkeys of one namespace, or the rows of one index.
+#[derive(Debug)]
+pub(super) struct Table {
+    /// The namespace that has the rows.
+    pub(super) rows: Namespace,
+    /// The name of the namespace that has their keys.
+    pub(super) owner: String,
+    index: Option<Index>,
+}
+
+impl Table {
+    pub(super) fn queues(&self) -> Vec<Queue> {
+        let queue = |of, prefix| Queue { of, prefix };
+        match &self.index {
+            Some(index) => vec![queue(Expiring::Keys, index.deadline_prefix())],
+            None => vec![
+                queue(Expiring::Fields, ttl_index::PREFIX.to_vec()),
+                queue(Expiring::Keys, pointers::BY_DEADLINE.to_vec()),
+            ],
+        }
+    }
+
+    /// The rows that an audit visits.
+    pub(super) fn all_rows(&self) -> Span {
+        match &self.index {
+            Some(index) => span_of(&index.record_key(&[])),
+            None => Span::ALL,
+        }
+    }
+
+    /// Whether the table can have rows about a key.
+    pub(super) fn covers(&self, key: &[u8]) -> bool {
+        self.index
+            .as_ref()
+            .is_none_or(|index| index.schema.covers(key))
+    }
+
+    /// The rows that lead to all that is stored about the keys in `start..end`, except for their TTL index entries.
+    pub(super) fn rows_about(&self, start: &[u8], end: &[u8]) -> Vec<Span> {
+        if let Some(index) = &self.index {
+            return vec![Span::new(
+                &index.record_key(start),
+                Some(&index.record_key(end)),
+            )];
+        }
+        let under = |prefix: &[u8]| Span {
+            start: bound(prefix, start),
+            end: Some(bound(prefix, end)),
+        };
+        let mut spans = vec![under(&[]), under(&pointers::BY_NAME)];
+        if start.is_empty() {
+            // Leave out the queues, which lie around the subkeys of the empty key.
+            spans[0].start = bound(&[], &[0]);
+            spans.retain(|span| !span.is_empty());
+            spans.push(span_of(&SUBKEYS_OF_EMPTY_KEY));
+        }
+        spans
+    }
+}
+
+/// An escaped key without its terminator. It sorts before the subkeys of that key, and after those of smaller keys.
+fn bound(prefix: &[u8], key: &[u8]) -> Vec<u8> {
+    let mut escaped = Vec::with_capacity(prefix.len() + key.len() + 1);
+    escaped.extend_from_slice(prefix);
+    for &byte in key {
+        escaped.push(byte);
+        if byte == 0 {
+            escaped.push(0xff);
+        }
+    }
+    escaped
+}
+
+/// All tables of a store.
+#[derive(Debug, Default)]
+pub(super) struct Tables {
+    pub(super) by_id: BTreeMap<TableId, Table>,
+    /// The names of the subkey namespaces whose owner was dropped.
+    pub(super) orphans: Vec<String>,
+}
+
+impl Tables {
+    /// May block.
+    pub(super) fn list(redis: &Redis, db: &Db) -> Result<Self> {
+        let mut tables = Self::default();
+        let namespaces = db.namespaces();
+        let names: BTreeMap<_, _> = namespaces.iter().map(|it| (it.id().0, it.name())).collect();
+        for rows in &namespaces {
+            let Some(owner) = owner_of_subkey_namespace(rows.name()) else {
+                continue;
+            };
+            let Some(name) = names.get(&owner) else {
+                tables.orphans.push(rows.name().to_owned());
+                continue;
+            };
+            let table = Table {
+                rows: rows.clone(),
+                owner: (*name).to_owned(),
+                index: None,
+            };
+            tables.by_id.insert(TableId::Subkeys { owner }, table);
+        }
+        let Some(entries) = find_namespace(db, ENTRIES)? else {
+            return Ok(tables);
+        };
+        for index in &redis.definitions_in(db, &db.snapshot())?.all {
+            let table = Table {
+                rows: entries.clone(),
+                owner: index.namespace.clone(),
+                index: Some(index.clone()),
+            };
+            tables.by_id.insert(TableId::Index { id: index.id }, table);
+        }
+        Ok(tables)
+    }
+}
