@@ -481,6 +481,24 @@ impl LogStore {
         cached.collect()
     }
 
+    /// Calls `each` for the entries from `start` on that the index knows to be commands, without reading them. Returns
+    /// the index at which it stopped.
+    pub(crate) fn visit_commands(&self, start: u64, end: u64, each: &mut dyn FnMut(LogId)) -> u64 {
+        let slots = &self.shared.inner.lock().index;
+        let mut index = start.max(slots.first);
+        while index < end
+            && let Some(slot) = slots.slot(index)
+            && slot.is_command
+        {
+            each(LogId {
+                term: slot.term,
+                index,
+            });
+            index += 1;
+        }
+        index
+    }
+
     /// The last entry of each term between the indexes `first` and `last`.
     pub(crate) fn term_ends(&self, first: u64, last: u64) -> Vec<LogId> {
         let slots = &self.shared.inner.lock().index;

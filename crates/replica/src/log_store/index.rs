@@ -23,6 +23,8 @@ pub(super) struct Slot {
     pub(super) lsn: Lsn,
     /// Record length in bytes. An estimate in an unread slot.
     pub(super) len: u32,
+    /// Whether the entry is known to be a command.
+    pub(super) is_command: bool,
 }
 
 impl Slot {
@@ -105,6 +107,7 @@ impl Index {
             term: entry.id.term,
             lsn,
             len,
+            is_command: matches!(entry.payload, Payload::Command(_)),
         });
         self.cached_bytes += memory_of(&entry);
         self.cache.push_back(entry);
@@ -128,6 +131,7 @@ impl Index {
             term: first.term,
             lsn: Lsn::new(segment, 0),
             len: (segment_bytes / count) as u32,
+            is_command: false,
         };
         self.slots.extend(std::iter::repeat_n(slot, count as usize));
     }

@@ -118,6 +118,7 @@ impl Node {
             id: options.id,
             transport: Arc::clone(&node_env.transport),
             log_timeout: options.timing.election_max,
+            pipeline_bytes: options.log.cache_bytes,
             silenced_term: Arc::clone(&silenced_term),
             transfer_term: Arc::clone(&transfer_term),
             recovered_peers: Arc::clone(&recovered_peers),
@@ -130,16 +131,18 @@ impl Node {
         };
         let patience = Patience::new(node_env.env.clone(), options.timing.election_max);
         let patience = Arc::new(patience);
+        let raft_log = RaftLog::new(
+            log.clone(),
+            Arc::clone(&node_env.env.exec),
+            Arc::clone(&patience),
+        );
         let raft = Raft::new(
             options.id,
             Arc::new(settings),
             net,
-            RaftLog::new(
-                log.clone(),
-                Arc::clone(&node_env.env.exec),
-                Arc::clone(&patience),
-            ),
+            raft_log.clone(),
             RaftMachine {
+                log: raft_log,
                 machine: machine.clone(),
                 compute: Arc::clone(&node_env.compute),
                 inline_bytes: options.inline_apply_bytes,

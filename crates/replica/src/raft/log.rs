@@ -1,12 +1,17 @@
 //! openraft's log storage traits, implemented on [`LogStore`].
+//!
+//! openraft reads the entries to apply far ahead, and limits them by their number, not by their size. So it gets
+//! *placeholders*: commands without their bytes. The state machine [loads](RaftLog::load) each when its turn has come,
+//! and a backlog waits on disk. Only `limited_get_log_entries`, which replication uses, returns whole commands.
 
+use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use firn_io::exec::{Executor, Priority};
-use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
@@ -14,7 +19,8 @@ use tokio::sync::oneshot;
 use crate::error::Error;
 use crate::log_store::LogStore;
 use crate::raft::config::{
-    RaftEntry, RaftLogId, RaftVote, Types, entry, log_id, raft_entry, raft_log_id, raft_vote, vote,
+    Data, RaftEntry, RaftLogId, RaftPayload, RaftVote, Types, entry, log_id, raft_entry,
+    raft_log_id, raft_vote, vote,
 };
 use crate::raft::patience::Patience;
 
@@ -59,6 +65,32 @@ impl RaftLog {
         let entries = entries.map_err(io_error)?.into_iter().map(raft_entry);
         entries.collect::<Result<_, _>>().map_err(io_error)
     }
+
+    /// Replaces a placeholder by its entry. `ahead` keeps what was read of the `following` committed entries.
+    pub(crate) async fn load(
+        &self,
+        entry: RaftEntry,
+        following: usize,
+        ahead: &mut VecDeque<RaftEntry>,
+    ) -> io::Result<RaftEntry> {
+        let id = entry.log_id;
+        if ahead.is_empty() {
+            if !matches!(&entry.payload, RaftPayload::Normal(data) if data.0.is_empty()) {
+                return Ok(entry);
+            }
+            let end = id.index + 1 + following as u64;
+            *ahead = self.read(id.index, end, READ_BYTES).await?.into();
+        }
+        let loaded = ahead.pop_front().filter(|loaded| loaded.log_id == id);
+        loaded.ok_or_else(|| {
+            io::Error::other(format!("the log lacks the committed entry {}", log_id(&id)))
+        })
+    }
+}
+
+fn placeholder(log_id: RaftLogId) -> RaftEntry {
+    let payload = RaftPayload::Normal(Data(Bytes::new()));
+    RaftEntry { log_id, payload }
 }
 
 /// Converts a range to an inclusive start and an exclusive end.
@@ -77,36 +109,26 @@ fn bounds_of(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 impl RaftLogReader<Types> for RaftLog {
+    /// Returns placeholders for commands.
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> Result<Vec<RaftEntry>, io::Error> {
-        let (start, end) = bounds_of(&range);
-        self.read(start, end, usize::MAX).await
-    }
-
-    /// Streams the entries to apply in batches, to bound memory use.
-    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
-        &mut self,
-        range: RB,
-    ) -> impl Stream<Item = Result<RaftEntry, io::Error>> + OptionalSend {
-        let (start, end) = bounds_of(&range);
-        let (reader, begin) = (self.clone(), Some(start));
-        let chunks = stream::unfold(begin, move |next| {
-            let reader = reader.clone();
-            async move {
-                let start = next.filter(|start| *start < end)?;
-                let read = reader.read(start, end, READ_BYTES).await;
-                let next = read.as_ref().ok().and_then(|read| read.last());
-                let next = next.map(|last| last.log_id.index + 1);
-                let chunks = match read {
-                    Ok(read) => read.into_iter().map(Ok).collect(),
-                    Err(error) => vec![Err(error)],
-                };
-                Some((stream::iter(chunks), next))
+        let (mut next, end) = bounds_of(&range);
+        let mut entries = Vec::new();
+        loop {
+            let mut add = |id| entries.push(placeholder(raft_log_id(id)));
+            next = self.log.visit_commands(next, end, &mut add);
+            if next >= end {
+                return Ok(entries);
             }
-        });
-        chunks.flatten().boxed()
+            // openraft needs the content of a membership entry.
+            let Some(other) = self.read(next, next + 1, READ_BYTES).await?.pop() else {
+                return Ok(entries);
+            };
+            entries.push(other);
+            next += 1;
+        }
     }
 
     async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {

@@ -1,5 +1,6 @@
 //! openraft's state machine traits, implemented on [`StateMachine`].
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::raft::config::{
     CommittedLeaderId, RaftLogId, RaftMembership, RaftSnapshotMeta, RaftStoredMembership, Types,
     entry, raft_log_id, raft_membership,
 };
-use crate::raft::log::io_error;
+use crate::raft::log::{RaftLog, io_error};
 use crate::types::{Entry, Payload};
 
 pub(crate) type RaftSnapshot =
@@ -36,6 +37,8 @@ const ENTRIES_PER_YIELD: usize = 64;
 #[derive(Clone, Debug)]
 pub(crate) struct RaftMachine {
     pub(crate) machine: StateMachine,
+    /// Has the bytes of the commands to apply.
+    pub(crate) log: RaftLog,
     /// Applies the entries that are larger than `inline_bytes`.
     pub(crate) compute: Arc<dyn Executor>,
     pub(crate) inline_bytes: usize,
@@ -100,9 +103,11 @@ impl RaftStateMachine<Types> for RaftMachine {
         Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
         let mut applied = 0;
+        let mut ahead = VecDeque::new();
         while let Some(item) = entries.next().await {
             let (raft_entry, responder) = item?;
-            let entry = entry(&raft_entry);
+            let (following, _) = entries.size_hint();
+            let entry = entry(&self.log.load(raft_entry, following, &mut ahead).await?);
             if let Some(skipped) = self.machine.skipped_before(entry.id) {
                 let detail = format!(
                     "entry {} would be applied without entry {skipped}",

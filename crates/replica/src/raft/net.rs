@@ -23,7 +23,7 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Sleep, sleep};
 
 use crate::command;
@@ -45,6 +45,9 @@ use crate::types::{Member, NodeId};
 
 /// Maximum number of in-flight append requests per follower.
 const PIPELINE: usize = 32;
+/// The bounds of [`RaftNet::pipeline_bytes`]: two full requests, and twice the window of a connection.
+const MIN_PIPELINE_BYTES: usize = 4 << 20;
+const MAX_PIPELINE_BYTES: usize = 32 << 20;
 /// Append requests with more entry bytes than this are encoded in the background.
 const INLINE_BYTES: usize = 256 << 10;
 /// The time limit of a request for a vote, in election timeouts. The response waits for the voter's disk, and counts
@@ -61,6 +64,8 @@ pub(crate) struct RaftNet {
     pub(crate) transport: Arc<dyn Transport>,
     /// Base timeout for an append request, which allows for a slow disk.
     pub(crate) log_timeout: Duration,
+    /// Maximum bytes of the in-flight append requests per follower. The rest of its backlog waits in the log.
+    pub(crate) pipeline_bytes: usize,
     /// The term in which this leader sends no appends or heartbeats, so that the other nodes can elect a leader that
     /// has a quorum.
     pub(crate) silenced_term: Arc<AtomicU64>,
@@ -89,6 +94,7 @@ pub(crate) struct RaftPeer {
     class: Class,
     transport: Arc<dyn Transport>,
     log_timeout: Duration,
+    pipeline_bytes: usize,
     silenced_term: Arc<AtomicU64>,
     transfer_term: Arc<AtomicU64>,
     recovered_peers: Arc<RecoveredPeers>,
@@ -183,6 +189,9 @@ impl RaftNet {
             class,
             transport: Arc::clone(&self.transport),
             log_timeout: self.log_timeout,
+            pipeline_bytes: self
+                .pipeline_bytes
+                .clamp(MIN_PIPELINE_BYTES, MAX_PIPELINE_BYTES),
             silenced_term: Arc::clone(&self.silenced_term),
             transfer_term: Arc::clone(&self.transfer_term),
             recovered_peers: Arc::clone(&self.recovered_peers),
@@ -546,11 +555,12 @@ impl RaftNetworkV2<Types> for RaftPeer {
         let peer: &'s Self = self;
         let unanswered = Arc::new(AtomicUsize::new(0));
         let stream_unanswered = Arc::clone(&unanswered);
-        let send = move |prepared: Prepared| {
+        let send = move |(prepared, room): (Prepared, Option<OwnedSemaphorePermit>)| {
             let (previous, last) = (prepared.previous, prepared.last);
             let answer = peer.append(prepared, &option);
             let unanswered = Arc::clone(&stream_unanswered);
             answer.map(move |answer| -> Appended {
+                drop(room);
                 unanswered.fetch_sub(1, Ordering::Relaxed);
                 Appended {
                     previous,
@@ -560,8 +570,17 @@ impl RaftNetworkV2<Types> for RaftPeer {
             })
         };
         let requests = Lingering::new(input.fuse(), Arc::clone(&unanswered));
+        let free = Arc::new(Semaphore::new(peer.pipeline_bytes));
+        let prepare = move |rpc: AppendEntriesRequest<Types>| {
+            let bytes: usize = rpc.entries.iter().map(payload_bytes).sum();
+            let room = Arc::clone(&free).acquire_many_owned(bytes.min(peer.pipeline_bytes) as u32);
+            async move {
+                let room = room.await.ok();
+                (peer.prepare(rpc).await, room)
+            }
+        };
         // Encode sequentially to preserve the order.
-        let prepared = requests.then(move |rpc| peer.prepare(rpc)).boxed();
+        let prepared = requests.then(prepare).boxed();
         let answers = prepared.map(send).buffered(PIPELINE);
         let next_item = |state: Option<_>| async move {
             let (mut answers, mut accepted) = state?;

@@ -11,6 +11,8 @@ use firn_io::exec::ThreadPool;
 use firn_io::fs::mem::MemFs;
 use firn_io::rng::SeededEntropy;
 use futures_util::Stream;
+use openraft::RaftLogReader as _;
+use openraft::storage::RaftLogStorageExt as _;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{OptionalSend, RaftSnapshotBuilder, StorageError};
@@ -19,9 +21,11 @@ use crate::data_dir::DataDir;
 use crate::log_store::{LogStore, LogStoreOptions};
 use crate::machine::{LogLink, Snapshot, StateMachine};
 use crate::raft::config::{RaftLogId, RaftSnapshotMeta, RaftStoredMembership, Types};
+use crate::raft::config::{entry, raft_entry};
 use crate::raft::log::{RaftLog, io_error};
 use crate::raft::machine::{RaftMachine, RaftSnapshot, raft_snapshot};
 use crate::raft::patience::Patience;
+use crate::types::{Entry, LogId, Payload};
 
 struct Builder;
 
@@ -122,6 +126,7 @@ impl StoreBuilder<Types, RaftLog, WithFiles> for Builder {
         let log = RaftLog::new(log, Arc::clone(&exec), patience);
         let machine = RaftMachine {
             machine,
+            log: log.clone(),
             compute: exec,
             inline_bytes: usize::MAX,
         };
@@ -138,4 +143,29 @@ fn the_storage_passes_the_openraft_suite() {
     runtime.block_on(async {
         Suite::test_all(Builder).await.unwrap();
     });
+}
+
+#[tokio::test]
+async fn a_backlog_is_loaded_in_small_parts() {
+    let ((), mut log, _machine) = Builder.build().await.unwrap();
+    let entry_at = |index: u64| Entry {
+        id: LogId { term: 1, index },
+        payload: match index % 50 {
+            0 => Payload::Blank,
+            _ => Payload::Command(vec![index as u8; 40_000].into()),
+        },
+    };
+    let entries = (0..120).map(|index| raft_entry(entry_at(index)).unwrap());
+    log.blocking_append(entries).await.unwrap();
+    let backlog = log.try_get_log_entries(..).await.unwrap();
+    assert_eq!(backlog.len(), 120);
+    let mut ahead = Default::default();
+    for (index, waiting) in backlog.into_iter().enumerate() {
+        assert!(!matches!(entry(&waiting).payload, Payload::Command(bytes) if !bytes.is_empty()));
+        let loaded = log.load(waiting, 119 - index, &mut ahead).await.unwrap();
+        assert!(entry(&loaded) == entry_at(index as u64));
+        assert!(ahead.len() < 60);
+    }
+    let replicated = log.limited_get_log_entries(1, 2).await.unwrap();
+    assert!(entry(&replicated[0]) == entry_at(1));
 }
