@@ -119,16 +119,25 @@ pub fn bases(repository: &Repository, chain: &str) -> Result<Vec<BaseName>> {
 /// The destination failed.
 pub fn log(repository: &Repository, chain: &str, from: SeqNo) -> Result<Vec<ObjectInfo>> {
     let mut found = Vec::new();
+    visit_log(repository, chain, from, &mut |listed| found.push(listed))?;
+    Ok(found)
+}
+
+fn visit_log(
+    repository: &Repository,
+    chain: &str,
+    from: SeqNo,
+    each: &mut dyn FnMut(ObjectInfo),
+) -> Result<()> {
     let before = from.0.checked_sub(1).map(SeqNo);
     let before = before.map(|before| names::log(chain, before));
     let storage = repository.storage();
     storage.list(&names::logs(chain), before.as_deref(), &mut |listed| {
         if names::parse_log(&listed.name).is_some() {
-            found.push(listed);
+            each(listed);
         }
         Ok(true)
-    })?;
-    Ok(found)
+    })
 }
 
 /// Lists the log segments that may hold writes newer than `base`.
@@ -154,6 +163,30 @@ pub(crate) fn intervals(
     Ok(found)
 }
 
+/// The names of the first and the last log segment that start at or after version `from`.
+pub(crate) fn log_ends(repository: &Repository, chain: &str, from: SeqNo) -> Result<Vec<String>> {
+    let mut ends = Vec::new();
+    visit_log(repository, chain, from, &mut |listed| {
+        ends.truncate(1);
+        ends.push(listed.name);
+    })?;
+    Ok(ends)
+}
+
+/// The name of the last of the consecutive log segments from version `from` on. Lists nothing.
+fn follow_log(repository: &Repository, chain: &str, mut from: SeqNo) -> Result<Option<String>> {
+    let mut last = None;
+    loop {
+        let name = names::log(chain, from);
+        let body = unless_archived(repository.get_authentic(&name))?;
+        match body.as_deref().map(Segment::decode) {
+            Some(Ok(segment)) if segment.last >= from => from = SeqNo(segment.last.0 + 1),
+            _ => return Ok(last),
+        }
+        last = Some(name);
+    }
+}
+
 /// Which part of a chain's log is listed for its summary.
 #[derive(Clone, Copy)]
 enum Listing {
@@ -161,6 +194,9 @@ enum Listing {
     AfterBase,
     /// Only what the chain's description does not cover. That is far less, and gives the same summary.
     AfterHead,
+    /// Like `AfterHead`, but if a listing would pass over all older segments, each segment is found from the one before
+    /// it. That ends at a gap. Holds the first version of a segment to start from, or zero.
+    Following(SeqNo),
 }
 
 /// Summarizes a chain. Also returns the body of the last log segment after the newest base, if that is intact.
@@ -191,16 +227,24 @@ fn summarize_with(
         Default::default()
     } else {
         let mut from = bases.last().map_or(SeqNo::ZERO, |base| base.log_from);
-        if let (Listing::AfterHead, Some(info)) = (listing, info) {
+        if let (Listing::AfterHead | Listing::Following(_), Some(info)) = (listing, info) {
             from = from.max(SeqNo(info.version.0 + 1));
         }
-        (log(repository, chain, from)?, intervals(repository, chain)?)
+        let segments = match listing {
+            Listing::Following(known)
+                if info.is_some() && !repository.storage().seeks_in_listings() =>
+            {
+                Vec::from_iter(follow_log(repository, chain, from.max(known))?)
+            }
+            _ => log_ends(repository, chain, from)?,
+        };
+        (segments, intervals(repository, chain)?)
     };
     let body = segments
         .last()
-        .map(|last| unless_archived(repository.get_authentic(&last.name)));
+        .map(|last| unless_archived(repository.get_authentic(last)));
     let body = body.transpose()?.flatten();
-    let first_of = |listed: &ObjectInfo| names::parse_log(&listed.name);
+    let first_of = |name: &String| names::parse_log(name);
     // A restore reports the damage of a segment when it needs that segment.
     let log_end = match body.as_deref().map(Segment::decode) {
         Some(Ok(segment)) => segment
@@ -258,11 +302,30 @@ fn summarize_with(
 /// # Errors
 /// The destination failed.
 pub fn survey(repository: &Repository) -> Result<Vec<Summary>> {
+    survey_with(repository, &|_| Listing::AfterHead)
+}
+
+/// Like [`survey`], at a cost that does not depend on the length of the logs. `newest` is a chain, and the first
+/// version of a recent segment of it.
+pub(crate) fn survey_ends(
+    repository: &Repository,
+    newest: Option<(String, SeqNo)>,
+) -> Result<Vec<Summary>> {
+    survey_with(repository, &|chain| match &newest {
+        Some((name, first)) if name == chain => Listing::Following(*first),
+        _ => Listing::Following(SeqNo::ZERO),
+    })
+}
+
+fn survey_with(
+    repository: &Repository,
+    listing_of: &(dyn Fn(&str) -> Listing + Sync),
+) -> Result<Vec<Summary>> {
     let mut folders = repository.storage().folders(names::CHAINS)?;
     folders.retain(|name| names::is_chain(name));
     folders.sort();
     let mut summaries = Vec::new();
-    let fetch = |chain: &String| Ok(summarize_with(repository, chain, Listing::AfterHead)?.0);
+    let fetch = |chain: &String| Ok(summarize_with(repository, chain, listing_of(chain))?.0);
     parallel::for_each(
         &folders,
         repository.storage().concurrency(),

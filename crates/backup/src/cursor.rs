@@ -55,6 +55,8 @@ struct PendingSegment {
 /// The position at which this server appends to a chain's log.
 pub(crate) struct LogCursor {
     pub(crate) chain: String,
+    /// The first version of the last segment that this cursor has uploaded, or zero.
+    pub(crate) last_segment: SeqNo,
     /// The chain's description, with the last uploaded version.
     pub(crate) info: ChainInfo,
     /// Time of the chain's newest base, or 0 if it has none.
@@ -89,6 +91,7 @@ impl LogCursor {
     pub(crate) fn new(chain: String, info: ChainInfo, base_ms: u64) -> Self {
         Self {
             chain,
+            last_segment: SeqNo::ZERO,
             info,
             base_ms,
             reader: ChangeReader::new(SeqNo(info.version.0 + 1)),
@@ -261,6 +264,7 @@ impl LogCursor {
         };
         let created = repository.create(&names::log(&self.chain, ready.first), &ready.body)?;
         if created.is_some() {
+            self.last_segment = ready.first;
             (self.info.version, self.info.time_ms) = (ready.last, ready.time_ms);
             (self.ready, self.oldest_unsent) = (None, None);
         }

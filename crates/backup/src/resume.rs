@@ -40,10 +40,10 @@ pub(crate) fn compare(
 ) -> Result<(Summary, Relation)> {
     let (summary, mut last) = catalog::summarize(repository, chain)?;
     if last.is_none()
-        && let Some(listed) = catalog::log(repository, chain, SeqNo::ZERO)?.pop()
+        && let Some(name) = catalog::log_ends(repository, chain, SeqNo::ZERO)?.pop()
     {
         // No segment was uploaded since the newest base.
-        last = unless_archived(repository.get_authentic(&listed.name))?;
+        last = unless_archived(repository.get_authentic(&name))?;
     }
     let segment = last
         .as_deref()

@@ -342,6 +342,19 @@ impl Shipper {
         cursor.as_ref().map(|cursor| cursor.info.identity)
     }
 
+    /// Summarizes all chains for a periodic check, at a cost that does not depend on the length of their logs.
+    ///
+    /// # Errors
+    /// The destination failed.
+    pub fn survey(&self) -> Result<Vec<catalog::Summary>> {
+        let newest = self
+            .cursor
+            .lock()
+            .as_ref()
+            .map(|cursor| (cursor.chain.clone(), cursor.last_segment));
+        catalog::survey_ends(&*self.repository()?, newest)
+    }
+
     /// Returns the destination, and opens it on first use.
     ///
     /// # Errors

@@ -18,6 +18,8 @@ use crate::storage::{HEADER_MAGIC, OBJECT_MAGIC, ObjectInfo, Storage, is_system_
 
 const TMP: &str = "tmp";
 const DAY_MS: u64 = 24 * 3_600_000;
+/// A listing holds this many entries of a folder at a time. A month of log is half a million.
+const PAGE_ENTRIES: usize = if cfg!(test) { 2 } else { 32_768 };
 
 /// A backup destination in a directory.
 pub struct Directory {
@@ -137,6 +139,58 @@ impl Directory {
         }
     }
 
+    /// Like [`Storage::list`]. Returns `false` once `each` has.
+    fn visit(
+        &self,
+        folder: &str,
+        after: &str,
+        each: &mut dyn FnMut(ObjectInfo) -> Result<bool>,
+    ) -> Result<bool> {
+        let prefix = if folder.is_empty() {
+            String::new()
+        } else {
+            format!("{folder}/")
+        };
+        let inner = after.strip_prefix(&prefix).unwrap_or_default();
+        // The objects in a folder `a` follow `a-b` and `a.b`, although the folder precedes them.
+        let mut from: String = inner.chars().take_while(|letter| *letter > '/').collect();
+        loop {
+            let page = match self
+                .fs()
+                .list_page(&self.root.join(folder), &from, PAGE_ENTRIES)
+            {
+                Err(error) if is_missing(&error) => return Ok(true),
+                found => found.map_err(failed)?,
+            };
+            for entry in &page {
+                // Skip entries such as `lost+found`, which are often readable only by root.
+                if folder.is_empty() && is_system_entry(&entry.name) {
+                    continue;
+                }
+                let name = format!("{prefix}{}", entry.name);
+                let goes_on = if entry.is_dir {
+                    self.visit(&name, after, each)?
+                } else if name.as_str() > after {
+                    let modified_ms = self.modified_ms(&self.root.join(&name));
+                    each(ObjectInfo {
+                        name,
+                        len: entry.len,
+                        modified_ms,
+                    })?
+                } else {
+                    true
+                };
+                if !goes_on {
+                    return Ok(false);
+                }
+            }
+            match page.get(PAGE_ENTRIES - 1) {
+                Some(last) => from = format!("{}\0", last.name),
+                None => return Ok(true),
+            }
+        }
+    }
+
     /// The entries of a folder. Empty if the folder does not exist.
     fn entries(&self, folder: &str) -> Result<Vec<DirEntry>> {
         match self.fs().list(&self.root.join(folder)) {
@@ -214,36 +268,12 @@ impl Storage for Directory {
         after: Option<&str>,
         each: &mut dyn FnMut(ObjectInfo) -> Result<bool>,
     ) -> Result<()> {
-        // Stack of entries still to visit.
-        let mut stack = vec![(folder.to_owned(), true, 0)];
-        while let Some((name, is_dir, len)) = stack.pop() {
-            if is_dir {
-                let entries = self.entries(&name)?.into_iter().rev();
-                stack.extend(entries.filter_map(|entry| {
-                    // Skip entries such as `lost+found`, which are often readable only by root.
-                    if name.is_empty() && is_system_entry(&entry.name) {
-                        return None;
-                    }
-                    let inner = if name.is_empty() {
-                        entry.name
-                    } else {
-                        format!("{name}/{}", entry.name)
-                    };
-                    Some((inner, entry.is_dir, entry.len))
-                }));
-            } else if after.is_none_or(|after| name.as_str() > after) {
-                let modified_ms = self.modified_ms(&self.root.join(&name));
-                let listed = ObjectInfo {
-                    name,
-                    len,
-                    modified_ms,
-                };
-                if !each(listed)? {
-                    return Ok(());
-                }
-            }
-        }
-        Ok(())
+        self.visit(folder, after.unwrap_or_default(), each)
+            .map(drop)
+    }
+
+    fn seeks_in_listings(&self) -> bool {
+        false
     }
 
     fn folders(&self, folder: &str) -> Result<Vec<String>> {
@@ -316,5 +346,27 @@ mod tests {
             .unwrap();
         assert_eq!(storage.folders("x").unwrap(), Vec::<String>::new());
         assert_eq!(names(None), all[..1]);
+    }
+
+    #[test]
+    fn a_listing_continues_over_pages_from_any_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = Directory::at(&Env::os(1), dir.path());
+        let all = [
+            "x/1", "x/2", "x/2-1", "x/3/a", "x/3/b", "x/3/c", "x/4", "x/5", "x/6",
+        ];
+        for name in all {
+            storage.put(name, Vec::new()).unwrap();
+        }
+        for after in all.into_iter().chain(["a", "x/3-1", "y"]) {
+            let mut names = Vec::new();
+            let mut each = |listed: ObjectInfo| {
+                names.push(listed.name);
+                Ok(true)
+            };
+            storage.list("x", Some(after), &mut each).unwrap();
+            let expected: Vec<_> = all.into_iter().filter(|name| *name > after).collect();
+            assert_eq!(names, expected);
+        }
     }
 }

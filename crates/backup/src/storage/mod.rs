@@ -179,6 +179,11 @@ pub trait Storage: Send + Sync + Debug {
         each: &mut dyn FnMut(ObjectInfo) -> Result<bool>,
     ) -> Result<()>;
 
+    /// Whether [`list`](Self::list) spends no time on the names before `after`.
+    fn seeks_in_listings(&self) -> bool {
+        true
+    }
+
     /// Lists the full names of the folders directly below `folder`, in name order.
     ///
     /// # Errors

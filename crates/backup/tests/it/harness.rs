@@ -36,6 +36,8 @@ pub(crate) struct Flaky {
     written: Mutex<BTreeMap<String, u64>>,
     /// Percentage of calls that fail.
     pub(crate) failure_percent: AtomicU64,
+    /// How often the log of a chain was listed.
+    pub(crate) log_listings: AtomicU64,
     /// Sees the kind and the object of each call first, and may reject it.
     pub(crate) rule: Mutex<Option<Rule>>,
     /// Objects in an archive storage class. Writing or removing one takes it out.
@@ -121,6 +123,8 @@ impl Storage for Flaky {
         after: Option<&str>,
         each: &mut dyn FnMut(ObjectInfo) -> Result<bool>,
     ) -> Result<()> {
+        self.log_listings
+            .fetch_add(folder.ends_with("/log").into(), Ordering::Relaxed);
         let mut each = |listed: ObjectInfo| {
             let modified_ms = self.written.lock().get(&listed.name).copied();
             each(ObjectInfo {
@@ -129,6 +133,10 @@ impl Storage for Flaky {
             })
         };
         self.attempt(|| self.inner.list(folder, after, &mut each))
+    }
+
+    fn seeks_in_listings(&self) -> bool {
+        self.inner.seeks_in_listings()
     }
 
     fn folders(&self, folder: &str) -> Result<Vec<String>> {
@@ -329,6 +337,7 @@ impl Harness {
             role: Mutex::new(STANDALONE),
         });
         let storage = Arc::new(Flaky {
+            log_listings: AtomicU64::new(0),
             inner: Directory::at(&env(&repository_disk, &clock, !seed), Path::new("/backups")),
             rng: Mutex::new(Rng::new(seed)),
             clock: Arc::clone(&clock),

@@ -113,6 +113,10 @@ impl Fs for GuardedFs {
         self.checked(dir)?.list(dir)
     }
 
+    fn list_page(&self, dir: &Path, from: &str, limit: usize) -> Result<Vec<DirEntry>> {
+        self.checked(dir)?.list_page(dir, from, limit)
+    }
+
     fn exists(&self, path: &Path) -> Result<bool> {
         self.checked(path)?.exists(path)
     }

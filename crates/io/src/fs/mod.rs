@@ -182,6 +182,18 @@ pub trait Fs: Send + Sync + Debug {
     fn hard_link(&self, existing: &Path, new: &Path) -> Result<()>;
     /// The names in a directory, sorted.
     fn list(&self, dir: &Path) -> Result<Vec<DirEntry>>;
+
+    /// Like [`list`](Self::list), but returns only the first `limit` entries whose names are not before `from`. On a
+    /// real file system, the others take no memory and are not examined.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    fn list_page(&self, dir: &Path, from: &str, limit: usize) -> Result<Vec<DirEntry>> {
+        let mut entries = self.list(dir)?;
+        entries.retain(|entry| entry.name.as_str() >= from);
+        entries.truncate(limit);
+        Ok(entries)
+    }
     /// Whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> Result<bool>;
     /// When a file was last written to, in nanoseconds since the Unix epoch; `None` if that is not known.

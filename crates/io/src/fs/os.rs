@@ -123,9 +123,32 @@ impl Fs for OsFs {
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<DirEntry>> {
-        let mut entries = Vec::new();
+        self.list_page(dir, "", usize::MAX)
+    }
+
+    fn list_page(&self, dir: &Path, from: &str, limit: usize) -> Result<Vec<DirEntry>> {
+        let keep_first = |named: &mut Vec<(String, fs::DirEntry)>| {
+            named.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+            named.truncate(limit);
+        };
+        let mut named = Vec::new();
         for entry in on("list", dir, descriptors::open(|| fs::read_dir(dir)))? {
             let entry = on("list", dir, entry)?;
+            // FirnDB's names are ASCII, and a foreign name only needs to be recognizable.
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.as_str() >= from {
+                named.push((name, entry));
+            }
+            if named.len() / 2 >= limit {
+                keep_first(&mut named);
+            }
+        }
+        keep_first(&mut named);
+        let last_of_full_page = named
+            .get(limit.saturating_sub(1))
+            .map(|(name, _)| name.clone());
+        let mut entries = Vec::new();
+        for (name, entry) in named {
             let metadata = match entry.metadata() {
                 Ok(metadata) => metadata,
                 // The entry was removed during the listing.
@@ -133,14 +156,15 @@ impl Fs for OsFs {
                 Err(error) => return Err(Error::new("list", &entry.path(), error)),
             };
             let is_dir = metadata.is_dir();
-            entries.push(DirEntry {
-                // FirnDB's names are ASCII, and a foreign name only needs to be recognizable.
-                name: entry.file_name().to_string_lossy().into_owned(),
-                is_dir,
-                len: if is_dir { 0 } else { metadata.len() },
-            });
+            let len = if is_dir { 0 } else { metadata.len() };
+            entries.push(DirEntry { name, is_dir, len });
         }
-        entries.sort_unstable();
+        // Replace the removed entries, because a short page is the last one.
+        if entries.len() < limit
+            && let Some(last) = last_of_full_page
+        {
+            entries.extend(self.list_page(dir, &(last + "\0"), limit - entries.len())?);
+        }
         Ok(entries)
     }
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use firn_api::history::RestorePointBody;
-use firn_backup::catalog::{self, utc};
+use firn_backup::catalog::utc;
 use firn_backup::records::{Identity, StoreId};
 use firn_backup::restorable::{self, Restorable};
 use firn_backup::{Error, HEAD_INTERVAL};
@@ -64,7 +64,7 @@ impl Backups {
         };
         let mut needed = self.store.listed_shards()?.serving;
         needed.insert(CATALOG_SHARD);
-        let stores = restorable::stores(&catalog::survey(&*self.shipper.repository()?)?);
+        let stores = restorable::stores(&self.shipper.survey()?);
         let restorable = stores.iter().find(|store| store.ids.contains(&own.id));
         let restorable = restorable.cloned().unwrap_or_default();
 

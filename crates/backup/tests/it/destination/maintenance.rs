@@ -341,3 +341,31 @@ fn an_unmounted_destination_is_not_initialized_again() {
     assert_eq!(catalog::chains(&repository).unwrap().len(), 1);
     harness.assert_restores(latest(), &harness.state());
 }
+
+#[test]
+fn the_periodic_survey_finds_the_end_of_each_log_without_listing_it() {
+    let harness = Harness::new(1, None);
+    let neighbour = harness.beside(
+        firn_io::fs::mem::MemFs::new(),
+        2,
+        crate::harness::settings(),
+    );
+    send(&harness);
+    send(&neighbour);
+    let listings = || harness.storage.log_listings.load(Ordering::Relaxed);
+    for round in 0..40 {
+        for store in [&harness, &neighbour] {
+            put(store, &format!("key{round}"));
+            store.shipper.send_log(false).unwrap();
+        }
+        let before = listings();
+        let followed = harness.shipper.survey().unwrap();
+        assert_eq!(listings(), before);
+        assert_eq!(followed.len(), 2);
+        assert_eq!(
+            followed,
+            catalog::survey(&harness.repository(None)).unwrap()
+        );
+        assert!(listings() > before);
+    }
+}
