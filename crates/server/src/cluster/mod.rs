@@ -64,7 +64,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::http::{ClusterReply, MemberReply};
-use firn_api::status::{ClusterHealth, ClusterState};
+use firn_api::status::{ClusterHealth, ClusterState, MemberState};
 use firn_engine::Options;
 use firn_io::Env;
 use firn_io::clock::Clock;
@@ -472,6 +472,13 @@ impl Cluster {
             .assess(&status, unready_reason.as_deref());
         for member in &mut health.members {
             member.standby |= self.is_standby(member.node);
+            if member.standby && member.state == MemberState::Dead {
+                // After a restart of either node, there may be no report. The silence is then the least lag.
+                let uptime_ms = self.clock.unix_ms().saturating_sub(self.started_ms);
+                member
+                    .standby_lag_ms
+                    .get_or_insert(member.silent_ms.unwrap_or(uptime_ms));
+            }
         }
         let replicas = self.replica_check();
         if !replicas.differing.is_empty() && health.state == ClusterState::Healthy {

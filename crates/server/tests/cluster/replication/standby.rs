@@ -183,3 +183,26 @@ async fn the_standbys_of_shards_serve_clients_but_cannot_take_over() {
     store.try_start(STANDBY).await.unwrap();
     wait_until_caught_up(&store, STANDBY).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn a_restarted_voter_reports_the_lag_of_a_standby_that_is_down() {
+    let mut store = start(1, |_, _| {}).await;
+    let identity = store.node(STANDBY).identity();
+    let fact = format!("standby/{}/{}", identity.cluster, identity.node);
+    eventually("the cluster knows its standby", async || {
+        let found = store
+            .core(VOTER)
+            .store()
+            .system_entry("\u{1}facts", fact.as_bytes());
+        found.unwrap().is_some()
+    })
+    .await;
+    store.stop_shard(0).await;
+    store.start_node(VOTER).await;
+    eventually("the lag grows", async || {
+        let page = store.send(VOTER, "GET", "/metrics", &[], b"").await;
+        sum(page.text(), "firn_standby_lag_seconds") > 1.0
+    })
+    .await;
+}
