@@ -1,7 +1,7 @@
 //! The pub/sub broker, for published messages and keyspace notifications.
 //!
 //! A message is encoded once per protocol version and queued in each subscriber's mailbox. Nothing is stored. As in
-//! Redis, a subscriber that reads too slowly is disconnected ([`Client::push`]), which is better than silently dropping
+//! Redis, a subscriber that reads too slowly is disconnected (`Client::push`), which is better than silently dropping
 //! messages. Messages for subscribers that lag count against `limits.inflight_bytes`, once however many share them.
 //!
 //! Matching patterns has a limit of steps. The subscribers of a pattern that exceeds it are disconnected too,
@@ -12,11 +12,8 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::RwLock;
 
-use firn_service::Core;
-use firn_service::budget::Budget;
 use firn_service::message::Message;
 use firn_service::redis::error::{CommandResult, command_error};
 use firn_service::redis::glob;
@@ -24,10 +21,6 @@ use firn_service::redis::reply::{Proto, ReplyBuffer};
 
 use crate::clients::{Client, ClientMessage};
 use crate::patterns;
-use firn_service::reserved_bytes::ReservedBytes;
-
-/// A subscriber lags if this many bytes are queued for it.
-const LAG_BYTES: usize = 256 << 10;
 
 pub(super) type Subscribers = BTreeMap<u64, Arc<Client>>;
 pub(super) type Names = BTreeMap<Vec<u8>, Subscribers>;
@@ -47,8 +40,6 @@ pub struct Broker {
     pub(super) patterns: RwLock<Names>,
     /// The channels of `SPUBLISH`.
     pub(super) shards: RwLock<Names>,
-    /// The budget for lagging subscribers, and the use up to which they may reserve from it.
-    budget: Option<(Budget, u64)>,
 }
 
 /// The subscriptions of one connection.
@@ -68,27 +59,6 @@ impl Subscriptions {
 }
 
 impl Broker {
-    /// A broker whose lagging subscribers leave a quarter of the server's budget to requests.
-    pub(crate) fn within_budget(core: &Core) -> Self {
-        let max_used_bytes = core.store().limits().inflight_bytes / 4 * 3;
-        Self {
-            budget: Some((core.store().budget().clone(), max_used_bytes)),
-            ..Self::default()
-        }
-    }
-
-    /// Returns a message that counts against the budget until it is dropped. `None` if it does not fit.
-    fn counted(&self, bytes: &Bytes) -> Option<Bytes> {
-        let Some((budget, max_used_bytes)) = &self.budget else {
-            return Some(bytes.clone());
-        };
-        if budget.used_bytes() + bytes.len() as u64 > *max_used_bytes {
-            return None;
-        }
-        let reservation = budget.reserve_body(bytes.len()).ok()?;
-        Some(ReservedBytes::wrap(bytes.clone(), Some(reservation)))
-    }
-
     pub(super) fn names(&self, kind: Kind) -> &RwLock<Names> {
         match kind {
             Kind::Channels => &self.channels,
@@ -168,7 +138,7 @@ impl Broker {
             }
         };
         let send = |listeners: &Subscribers, parts: &[&[u8]]| {
-            Encoded::of(parts).send(listeners, self);
+            Encoded::of(parts).send(listeners);
         };
         self.route(message, send, close)
     }
@@ -247,22 +217,11 @@ impl Encoded {
     }
 
     /// Queues the message for each subscriber.
-    fn send(&self, listeners: &Subscribers, broker: &Broker) {
+    fn send(&self, listeners: &Subscribers) {
         let mut counted = [None, None];
         for client in listeners.values() {
             let version = usize::from(client.proto() == Proto::V3);
-            let bytes = &self.0[version];
-            let message = if client.queued_bytes() < LAG_BYTES {
-                Some(bytes.clone())
-            } else {
-                counted[version]
-                    .get_or_insert_with(|| broker.counted(bytes))
-                    .clone()
-            };
-            match message {
-                Some(message) => client.push(ClientMessage::Message(message), bytes.len()),
-                None => client.close_as_too_slow(),
-            }
+            client.push_message(&self.0[version], &mut counted[version]);
         }
     }
 }

@@ -9,22 +9,30 @@ use std::sync::atomic::{
 };
 use std::time::Duration;
 
+use bytes::Bytes;
+use firn_service::budget::Budget;
 use firn_service::redis::reply::Proto;
+use firn_service::reserved_bytes::ReservedBytes;
 use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{self, Sender, UnboundedSender};
 
 use crate::invalidation::Invalidation;
 
 /// Maximum bytes of messages queued for one client.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
+/// A client lags if this many bytes are queued for it. Further messages count against the budget.
+const LAG_BYTES: usize = 256 << 10;
+/// The memory of a queued message, besides its bytes.
+const MESSAGE_BYTES: usize = 128;
 
 /// An item in a connection's mailbox.
 #[derive(Debug)]
 pub enum ClientMessage {
     /// Bytes to send.
-    Message(bytes::Bytes),
-    /// An invalidation for the client's cache.
-    Changed(Invalidation),
+    Message(Bytes),
+    /// An invalidation for the client's cache, with its memory if the client lags.
+    Changed(Invalidation, Option<OwnedSemaphorePermit>),
     /// Drop this once the login is checked and the messages before it are sent, or if the client does not read them.
     Receipt(Sender<()>),
     /// The server is shutting down: finish the pending commands, then close.
@@ -76,6 +84,7 @@ pub struct Client {
     pub since: Duration,
     mailbox: UnboundedSender<ClientMessage>,
     queued_bytes: AtomicUsize,
+    budget: Budget,
     pub(super) names: Mutex<Names>,
     pub(super) db: AtomicUsize,
     /// Time of the last activity, in milliseconds on the monotonic clock.
@@ -90,6 +99,7 @@ pub struct Client {
     is_paused: AtomicBool,
     is_idle: AtomicBool,
     is_monitor: AtomicBool,
+    is_too_slow: AtomicBool,
     /// Client ID of the redirect target of invalidations: 0 for this connection, -1 if tracking is off.
     tracking: AtomicI64,
     /// Bytes in the input buffer.
@@ -105,6 +115,7 @@ impl Client {
         certificate_name: Option<Arc<str>>,
         since: Duration,
         mailbox: UnboundedSender<ClientMessage>,
+        budget: Budget,
     ) -> Self {
         Self {
             id,
@@ -113,6 +124,7 @@ impl Client {
             certificate_name,
             since,
             mailbox,
+            budget,
             queued_bytes: AtomicUsize::new(0),
             names: Mutex::default(),
             db: AtomicUsize::new(0),
@@ -127,6 +139,7 @@ impl Client {
             is_paused: AtomicBool::new(false),
             is_idle: AtomicBool::new(false),
             is_monitor: AtomicBool::new(false),
+            is_too_slow: AtomicBool::new(false),
             tracking: AtomicI64::new(-1),
             input: AtomicUsize::new(0),
             v3: AtomicBool::new(false),
@@ -143,16 +156,50 @@ impl Client {
         self.mailbox.is_closed()
     }
 
+    /// Queues a message, or closes the connection if it lags and there is no room. The receivers of one message share
+    /// `counted`, so that it counts only once.
+    pub(crate) fn push_message(&self, message: &Bytes, counted: &mut Option<Bytes>) {
+        let bytes = message.len();
+        if self.queued_bytes() < LAG_BYTES {
+            return self.push(ClientMessage::Message(message.clone()), bytes);
+        }
+        if counted.is_none()
+            && let Some(reserved) = self.budget.reserve_message(bytes + MESSAGE_BYTES)
+        {
+            *counted = Some(ReservedBytes::wrap(message.clone(), Some(reserved)));
+        }
+        match counted {
+            Some(counted) => self.push(ClientMessage::Message(counted.clone()), bytes),
+            None => self.close_as_too_slow(),
+        }
+    }
+
+    /// Like [`Client::push_message`], for an invalidation.
+    pub(crate) fn push_invalidation(&self, changed: Invalidation) {
+        let bytes = changed.size();
+        if self.queued_bytes() < LAG_BYTES {
+            return self.push(ClientMessage::Changed(changed, None), bytes);
+        }
+        match self.budget.reserve_message(bytes + MESSAGE_BYTES) {
+            None => self.close_as_too_slow(),
+            reserved => self.push(ClientMessage::Changed(changed, reserved), bytes),
+        }
+    }
+
     /// Queues a message of `bytes` bytes, or closes the connection if too many bytes are queued.
-    pub fn push(&self, message: ClientMessage, bytes: usize) {
-        if self.queue_bytes(bytes) <= MAX_QUEUED_BYTES {
+    fn push(&self, message: ClientMessage, bytes: usize) {
+        if !self.is_too_slow.load(Ordering::Relaxed) && self.queue_bytes(bytes) <= MAX_QUEUED_BYTES
+        {
             return self.send(message);
         }
         self.close_as_too_slow();
     }
 
     /// Closes the connection, because there is no room for its next message. No later message reaches the client.
-    pub(crate) fn close_as_too_slow(&self) {
+    fn close_as_too_slow(&self) {
+        if self.is_too_slow.swap(true, Ordering::Relaxed) {
+            return;
+        }
         tracing::warn!(
             client = self.id,
             address = self.address,

@@ -14,6 +14,7 @@ mod executor;
 mod pool;
 mod socket;
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
@@ -362,7 +363,15 @@ pub(crate) async fn serve_connection(
     let (mailbox, inbox) = mpsc::unbounded_channel();
     let now = shared.core.store().clock().monotonic();
     let id = shared.next_client();
-    let client = Arc::new(Client::new(id, addresses, certificate_name, now, mailbox));
+    let budget = shared.core.store().budget().clone();
+    let client = Arc::new(Client::new(
+        id,
+        addresses,
+        certificate_name,
+        now,
+        mailbox,
+        budget,
+    ));
     shared.clients.lock().insert(client.id, Arc::clone(&client));
     let registration = Registration {
         shared: Arc::clone(&shared),
@@ -400,7 +409,7 @@ pub(crate) async fn serve_connection(
         inbox,
         timeouts,
         input_buffer,
-        messages: Vec::new(),
+        messages: VecDeque::new(),
         receipts: Vec::new(),
         shutting_down: false,
         unblock: None,

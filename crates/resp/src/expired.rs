@@ -8,14 +8,18 @@
 //!
 //! Keys that expire while the notification is disabled cause no event. In a sharded store each node follows all shards,
 //! so a key that moves keeps its one event.
+//!
+//! If the budget has no room for all deadlines, the latest ones are *left out*. The store still has them, so a
+//! [`Rescan`] fetches them before they are due. An event is lost only if more keys expire between two scans than fit.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Change, SeqNo, WriteTimes};
+use firn_service::budget::{Budget, Charge, Table};
 use firn_service::error::Result;
 use firn_service::range::EntryRef;
 use firn_service::redis::database_name;
@@ -30,21 +34,31 @@ use tokio::time::Instant;
 use crate::host::Task;
 use crate::shared::Shared;
 
-/// Maximum number of keys with a pending expiry. Further keys cause no event.
-const MAX_KEYS: usize = 1 << 20;
+/// After a scan, the next one waits this many times as long as it took, and at least [`MIN_REST`].
+const REST_FACTOR: u32 = 10;
+const MIN_REST: Duration = Duration::from_secs(1);
 /// Interval between checks whether the notification is enabled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CHUNK_BYTES: usize = 1 << 20;
 
 type Key = (usize, Vec<u8>);
 
+/// The memory of a key in both indexes.
+fn memory_of(key: &[u8]) -> usize {
+    const OVERHEAD_BYTES: usize = 176;
+    OVERHEAD_BYTES + 2 * key.len()
+}
+
 /// Keys with an expiry, indexed by time and by key.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Expiries {
     /// The number of databases. Changes of other namespaces are ignored.
     databases: usize,
     due: BTreeSet<(u64, Key)>,
-    at: HashMap<Key, u64>,
+    at: BTreeMap<Key, u64>,
+    memory: Charge,
+    /// The first deadline that was left out since the last scan began, in Unix milliseconds.
+    left_out_ms: Option<u64>,
     /// The keys that have expired and are not reported yet.
     expired: Vec<Key>,
     /// On a single server, whose changefeed has no times.
@@ -57,31 +71,61 @@ struct Expiries {
 
 impl Expiries {
     fn of(service: &Service) -> Self {
+        Self::new(service.redis().database_count(), service.store().budget())
+    }
+
+    fn new(databases: usize, budget: &Budget) -> Self {
         Self {
-            databases: service.redis().database_count(),
-            ..Self::default()
+            databases,
+            due: BTreeSet::new(),
+            at: BTreeMap::new(),
+            memory: budget.charge(Table::Expiries),
+            left_out_ms: None,
+            expired: Vec::new(),
+            write_times: None,
+            due_ms: 0,
+            bytes: 0,
         }
+    }
+
+    /// Adds a key that is not here. If there is no room, the latest deadlines are left out.
+    fn insert(&mut self, key: Key, at: u64) {
+        while !self.memory.try_add(memory_of(&key.1)) {
+            let latest = self.due.last().map_or(at, |(last, _)| at.max(*last));
+            self.left_out_ms = Some(latest.min(self.left_out_ms.unwrap_or(u64::MAX)));
+            if latest == at {
+                return;
+            }
+            if let Some((_, evicted)) = self.due.pop_last() {
+                self.at.remove(&evicted);
+                self.memory.release(memory_of(&evicted.1));
+            }
+        }
+        self.due.insert((at, key.clone()));
+        self.at.insert(key, at);
     }
 
     /// Records a write of a key at `time_ms`.
     fn record_write(&mut self, key: Key, expires_at_ms: Option<u64>, time_ms: u64) {
         if let Some(at) = self.at.remove(&key) {
             self.due.remove(&(at, key.clone()));
+            self.memory.release(memory_of(&key.1));
             if at <= time_ms {
                 self.expired.push(key.clone());
             }
         }
-        if let Some(at) = expires_at_ms.filter(|_| self.at.len() < MAX_KEYS) {
-            self.due.insert((at, key.clone()));
-            self.at.insert(key, at);
+        if let Some(at) = expires_at_ms {
+            self.insert(key, at);
         }
     }
 
     /// Records that keys were deleted at `time_ms`.
     fn remove_where(&mut self, time_ms: u64, is_gone: impl Fn(&Key) -> bool) {
         self.expire_where(time_ms, |_, key| is_gone(key));
-        self.at.retain(|key, _| !is_gone(key));
-        self.due.retain(|(_, key)| !is_gone(key));
+        for (_, key) in self.due.extract_if(.., |(_, key)| is_gone(key)) {
+            self.at.remove(&key);
+            self.memory.release(memory_of(&key.1));
+        }
     }
 
     /// Of the keys that are due by `time_ms`, takes those that have expired.
@@ -89,6 +133,7 @@ impl Expiries {
         let due = ..(time_ms.saturating_add(1), Key::default());
         for (_, key) in self.due.extract_if(due, |(at, key)| has_expired(*at, key)) {
             self.at.remove(&key);
+            self.memory.release(memory_of(&key.1));
             self.expired.push(key);
         }
     }
@@ -141,23 +186,81 @@ impl watch::Sink for Expiries {
     }
 }
 
-/// Collects the expiring keys that a database already contains.
-struct ExistingKeys {
-    db: usize,
-    expiries: Expiries,
+/// A part of the keys that a database contains.
+#[derive(Default)]
+struct Page {
+    /// Those that expire, with their deadlines.
+    expiring: Vec<(Vec<u8>, u64)>,
+    last_key: Vec<u8>,
+    bytes: usize,
 }
 
-impl scan::Sink for ExistingKeys {
+impl scan::Sink for Page {
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()> {
-        if entry.expires_at_ms.is_some() {
-            let key = (self.db, entry.key.to_vec());
-            self.expiries.record_write(key, entry.expires_at_ms, 0);
+        if let Some(at) = entry.expires_at_ms {
+            self.expiring.push((entry.key.to_vec(), at));
         }
+        entry.key.clone_into(&mut self.last_key);
+        self.bytes += memory_of(entry.key);
         Ok(())
     }
 
     fn waiting_bytes(&self) -> usize {
-        0
+        self.bytes
+    }
+}
+
+/// Fetches the deadlines that were left out. It reads one page at a time, so that events go on meanwhile.
+struct Rescan {
+    /// Where the running scan continues.
+    position: Option<Key>,
+    /// The time spent since the last rest.
+    spent: Duration,
+    rests_until: Instant,
+    /// When the last scan began, in Unix milliseconds.
+    began_ms: u64,
+}
+
+impl Rescan {
+    fn new(now_ms: u64) -> Self {
+        Self {
+            position: None,
+            spent: Duration::ZERO,
+            rests_until: Instant::now(),
+            began_ms: now_ms,
+        }
+    }
+
+    /// Reads a page, if a scan is running or due. Returns whether it did.
+    async fn step(&mut self, service: &Service, expiries: &mut Expiries) -> bool {
+        let began = Instant::now();
+        if began < self.rests_until {
+            return false;
+        }
+        let now_ms = service.store().time_ms();
+        let is_halfway = |at_ms: &mut u64| now_ms >= self.began_ms.midpoint(*at_ms);
+        if self.position.is_none() && expiries.left_out_ms.take_if(is_halfway).is_some() {
+            self.position = Some(Key::default());
+            self.began_ms = now_ms;
+        }
+        let Some(from) = self.position.clone() else {
+            return false;
+        };
+        let added = add_page(service, expiries, from).await;
+        self.spent += began.elapsed();
+        if !matches!(added, Ok(Some(_))) {
+            let rest = std::mem::take(&mut self.spent) * REST_FACTOR;
+            self.rests_until = Instant::now() + rest.max(MIN_REST);
+        }
+        match added {
+            Ok(next) => self.position = next,
+            // The deadlines that are known still get their events.
+            Err(error) => tracing::warn!(
+                "cannot read deadlines for `expired` events: {}",
+                error.detail
+            ),
+        }
+        true
     }
 }
 
@@ -176,35 +279,54 @@ async fn begin(shared: &Shared) -> Result<Feed<Expiries>> {
         ..WatchQuery::default()
     };
     let store = service.store();
-    let expiries = Expiries {
-        write_times: (!store.is_node()).then(|| store.engine().record_write_times()),
-        ..Expiries::of(&service)
-    };
+    let mut expiries = Expiries::of(&service);
+    expiries.write_times = (!store.is_node()).then(|| store.engine().record_write_times());
     let mut feed = service.watch(query, expiries).await?;
     add_existing_keys(&service, &mut feed.sink).await?;
     Ok(feed)
 }
 
 async fn add_existing_keys(service: &Service, all: &mut Expiries) -> Result<()> {
-    for db in 0..service.redis().database_count() {
-        let query = RangeQuery {
-            namespace: database_name(db),
-            keys_only: true,
-            ..RangeQuery::default()
-        };
-        let expiries = Expiries::of(service);
-        let scan = match service.stream(query, ExistingKeys { db, expiries }).await {
-            // Most numbered databases have never been created.
-            Err(error) if error.code == Code::NamespaceNotFound => continue,
-            scan => Box::new(scan?),
-        };
-        let (scan, filled) = scan.fill_async(usize::MAX).await?;
-        filled?;
-        for (at, key) in scan.sink.expiries.due {
-            all.record_write(key, Some(at), 0);
-        }
+    let mut position = Some(Key::default());
+    while let Some(from) = position {
+        position = add_page(service, all, from).await?;
     }
     Ok(())
+}
+
+/// Adds the deadlines of some keys from `from` on. Returns where to continue.
+///
+/// Each page has a snapshot of its own, which is not older than any change that `all` has seen.
+async fn add_page(service: &Service, all: &mut Expiries, from: Key) -> Result<Option<Key>> {
+    let (db, start) = from;
+    let next_database = (db + 1 < all.databases).then(|| (db + 1, Vec::new()));
+    let mut query = RangeQuery {
+        namespace: database_name(db),
+        keys_only: true,
+        ..RangeQuery::default()
+    };
+    query.range.start = (!start.is_empty()).then_some(start);
+    let scan = match service.stream(query, Page::default()).await {
+        // Most numbered databases have never been created.
+        Err(error) if error.code == Code::NamespaceNotFound => return Ok(next_database),
+        scan => Box::new(scan?),
+    };
+    let (scan, filled) = scan.fill_async(CHUNK_BYTES).await?;
+    filled?;
+    let is_done = scan.is_done();
+    let page = scan.sink;
+    for (key, at) in page.expiring {
+        let key = (db, key);
+        // The changefeed keeps a known key up to date.
+        if !all.at.contains_key(&key) {
+            all.insert(key, at);
+        }
+    }
+    Ok(if is_done {
+        next_database
+    } else {
+        Some((db, page.last_key))
+    })
 }
 
 /// Tells this server's clients about the keys that have expired. Every other node finds that out by itself.
@@ -252,7 +374,9 @@ async fn settle(shared: &Shared, due_ms: u64) -> Result<(u64, u64)> {
 async fn follow(shared: &Shared, mut feed: Feed<Expiries>, task: &dyn Task) -> Result<()> {
     let core = &shared.core;
     let mut settled = None;
+    let service = core.serve(Caller::UNRESTRICTED);
     let mut next_check = Instant::now();
+    let mut rescan = Rescan::new(core.store().time_ms());
     while is_wanted(shared) {
         // This feed has those versions, and a later one must not report their keys again.
         shared
@@ -284,6 +408,9 @@ async fn follow(shared: &Shared, mut feed: Feed<Expiries>, task: &dyn Task) -> R
             continue;
         }
         task.skip();
+        if rescan.step(&service, &mut feed.sink).await {
+            continue;
+        }
         let pause = pause_until(shared, feed.sink.first_due_ms(), next_check);
         tokio::select! {
             () = feed.changed() => {}
@@ -306,6 +433,7 @@ async fn follow_shards(shared: &Shared, task: &dyn Task) -> Result<()> {
     let mut checked_at = None;
     // The keys of a shard that is unreachable or holds expiry back stay due, and are checked again from this time on.
     let mut next_check = Instant::now();
+    let mut rescan = Rescan::new(core.store().time_ms());
     while is_wanted(shared) && core.store().is_sharded() {
         notifications.expired_from.store(0, Ordering::Relaxed);
         let now_ms = core.store().time_ms();
@@ -321,7 +449,7 @@ async fn follow_shards(shared: &Shared, task: &dyn Task) -> Result<()> {
         feed.sink.bytes = 0;
         let is_waiting = feed.fill(CHUNK_BYTES)?;
         if let Some(due_ms) = checked_at.take_if(|_| is_waiting && feed.has_caught_up()) {
-            let mut expiries = std::mem::take(&mut feed.sink);
+            let mut expiries = std::mem::replace(&mut feed.sink, Expiries::of(&service));
             expiries.expire_where(due_ms, |at_ms, (db, key)| {
                 feed.has_expired(&database_name(*db), key, at_ms)
             });
@@ -333,6 +461,9 @@ async fn follow_shards(shared: &Shared, task: &dyn Task) -> Result<()> {
             continue;
         }
         task.skip();
+        if rescan.step(&service, &mut feed.sink).await {
+            continue;
+        }
         let pause = match checked_at {
             None => pause_until(shared, feed.sink.first_due_ms(), next_check),
             Some(_) => POLL_INTERVAL,
@@ -374,13 +505,17 @@ pub(crate) async fn run(shared: Arc<Shared>, task: Box<dyn Task>) {
 mod tests {
     use super::*;
 
+    fn expiries() -> Expiries {
+        Expiries::new(1, &Budget::new(&firn_api::limits::Limits::default()))
+    }
+
     fn key(name: &str) -> Key {
         (0, name.as_bytes().to_vec())
     }
 
     #[test]
     fn only_expired_keys_are_reported_and_only_once() {
-        let mut expiries = Expiries::default();
+        let mut expiries = expiries();
         for (name, at) in [("a", 10), ("b", 20), ("c", 30), ("d", 10)] {
             expiries.record_write(key(name), Some(at), 0);
         }
@@ -394,11 +529,12 @@ mod tests {
         expiries.expire_where(100, |_, _| true);
         assert_eq!(expiries.expired, [key("b"), key("a")]);
         assert!(expiries.at.is_empty() && expiries.due.is_empty());
+        assert_eq!(expiries.memory.bytes(), 0);
     }
 
     #[test]
     fn a_key_that_is_written_after_its_deadline_has_expired() {
-        let mut expiries = Expiries::default();
+        let mut expiries = expiries();
         for name in ["created", "deleted", "flushed"] {
             expiries.record_write(key(name), Some(10), 0);
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::RwLock;
 
-use crate::clients::{Client, ClientMessage};
+use crate::clients::Client;
 
 /// The clients in `MONITOR` mode.
 #[derive(Debug, Default)]
@@ -61,8 +61,9 @@ impl Monitors {
         args: impl Iterator<Item = &'a [u8]>,
     ) {
         let line = bytes::Bytes::from(line(at_ms, db, source, args));
+        let mut counted = None;
         for client in self.clients.read().values() {
-            client.push(ClientMessage::Message(line.clone()), line.len());
+            client.push_message(&line, &mut counted);
         }
     }
 

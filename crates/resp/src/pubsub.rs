@@ -22,6 +22,12 @@ type CommandResult = Result<(), CommandError>;
 /// Maximum number of subscriptions of each kind per connection.
 const MAX_SUBSCRIPTIONS: usize = 100_000;
 
+/// The memory of a subscription. The connection and the broker each have the name.
+fn memory_of(name: &[u8]) -> usize {
+    const OVERHEAD_BYTES: usize = 320;
+    OVERHEAD_BYTES + 2 * name.len()
+}
+
 impl Kind {
     /// The names of the subscribe and unsubscribe confirmations.
     fn confirmation_names(self) -> (&'static str, &'static str) {
@@ -65,6 +71,8 @@ fn add_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResu
             "ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels and as many patterns"
         )));
     }
+    let memory = &mut s.charges.subscriptions;
+    memory.set(memory.bytes() + names.iter().map(memory_of).sum::<usize>())?;
     for name in names.iter() {
         if kind
             .client_names(&mut s.subscriptions)
@@ -73,6 +81,8 @@ fn add_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResu
             let mut all = s.shared.broker.names(kind).write();
             let listeners = all.entry(name.to_vec()).or_default();
             listeners.insert(s.client.id, Arc::clone(&s.client));
+        } else {
+            s.charges.subscriptions.release(memory_of(name));
         }
         confirm(s, kind, kind.confirmation_names().0, Some(name));
     }
@@ -94,6 +104,7 @@ fn remove_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandR
     }
     for name in names {
         if kind.client_names(&mut s.subscriptions).remove(&name) {
+            s.charges.subscriptions.release(memory_of(&name));
             let mut all = s.shared.broker.names(kind).write();
             remove(&mut all, &name, s.client.id);
         }
@@ -136,6 +147,7 @@ pub(crate) fn sunsubscribe(s: &mut Session, args: Args<'_>) -> CommandResult {
 pub(crate) fn leave_all(s: &mut Session) {
     s.shared.broker.leave(&s.client, &s.subscriptions);
     s.subscriptions = Subscriptions::default();
+    s.charges.subscriptions.clear();
     s.client.record_subscriptions(0, 0, 0);
 }
 

@@ -118,7 +118,8 @@ impl Relay {
     }
 
     fn start(&self, node: (NodeId, String), transport: Arc<dyn Transport>) -> Running {
-        let link = Arc::new(Link::new(node, transport, self.dropped.clone()));
+        let budget = self.core.store().budget().clone();
+        let link = Arc::new(Link::new(node, transport, self.dropped.clone(), budget));
         let run = Arc::clone(&link).run(Arc::clone(&self.notifications));
         Running {
             link,

@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_service::access::rate_limit;
+use firn_service::budget::{self, Charge};
 use firn_service::error::Error;
 use firn_service::redis::context::CallStats;
 use firn_service::redis::event::{Event, notify};
@@ -113,6 +114,7 @@ pub struct Session {
     pub reply_mode: ReplyMode,
     /// The connection's subscriptions.
     pub subscriptions: Subscriptions,
+    pub(crate) charges: Charges,
     /// Whether to close the connection after sending the replies.
     pub closing: bool,
     /// The commands that have no reply yet.
@@ -192,6 +194,14 @@ pub struct Multi {
     pub(crate) time_micros: Option<u64>,
     /// Inside `EXEC`: the number of receivers that the current `PUBLISH` had on the other nodes.
     pub(crate) remote_receivers: usize,
+}
+
+/// The memory of what a connection has asked the server to keep.
+#[derive(Debug)]
+pub(crate) struct Charges {
+    pub(crate) subscriptions: Charge,
+    pub(crate) prefixes: Charge,
+    pub(crate) watched_keys: Charge,
 }
 
 /// Who the client is, and what it may run.
@@ -282,7 +292,13 @@ impl Session {
         let rate_limit_key = address
             .ok()
             .map(|address| rate_limit::Client::at(address.ip()));
+        let budget = service.store().budget();
         let mut session = Self {
+            charges: Charges {
+                subscriptions: budget.charge(budget::Table::Subscriptions),
+                prefixes: budget.charge(budget::Table::Subscriptions),
+                watched_keys: budget.charge(budget::Table::WatchedKeys),
+            },
             stats: CommandStats {
                 clock: service.store().clock().monotonic(),
                 counts: Vec::new(),
@@ -416,6 +432,7 @@ impl Session {
     pub(crate) fn discard_transaction(&mut self) {
         self.multi.queue = None;
         self.connection.watched.clear();
+        self.charges.watched_keys.clear();
         self.refused.watch = false;
         self.client.record_queued(-1);
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use firn_io::rng::Entropy;
 use firn_service::Core;
+use firn_service::budget::{Charge, Table};
 use firn_service::message::{FAILOVER_CHANNEL, Message};
 use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::context::{CallStats, max_bulk, max_request};
@@ -33,6 +34,9 @@ use crate::tracking::table::Trackers;
 /// Maximum number of arguments in a slow log entry, and maximum bytes of each.
 const SLOW_ARGS: usize = 32;
 const SLOW_ARG_BYTES: usize = 128;
+/// The memory of a slow log entry and of each of its arguments, besides their bytes.
+const SLOW_ENTRY_OVERHEAD_BYTES: usize = 320;
+const SLOW_ARG_OVERHEAD_BYTES: usize = 64;
 
 /// Parameters that `CONFIG SET` accepts but that have no effect here, with their initial values.
 pub(crate) const IGNORED_PARAMETERS: [(&str, &str); 4] = [
@@ -170,7 +174,7 @@ impl Shared {
         let run_id: String = (0..5)
             .map(|_| format!("{:08x}", entropy.next_u64() as u32))
             .collect();
-        let broker = Broker::within_budget(&core);
+        let trackers = Trackers::new(core.store().budget());
         let notifications = Arc::new(Notifications::new(
             core.clone(),
             &settings.notify_keyspace_events,
@@ -190,9 +194,9 @@ impl Shared {
             telemetry,
             stats: Stats::default(),
             clients: Mutex::default(),
-            broker,
+            broker: Broker::default(),
             monitors: Monitors::default(),
-            trackers: Trackers::default(),
+            trackers,
             pause: Pause::default(),
             slow_log: SlowLog::default(),
             entropy,
@@ -388,6 +392,7 @@ pub struct SlowCommand {
     pub address: String,
     /// The connection name.
     pub name: String,
+    _memory: Charge,
 }
 
 /// The most recent slow commands.
@@ -463,7 +468,18 @@ impl SlowLog {
             let more = args.len() - SLOW_ARGS + 1;
             logged_args[SLOW_ARGS - 1] = format!("... ({more} more arguments)").into_bytes();
         }
+        let name = client.name();
+        let arg_bytes: usize = logged_args
+            .iter()
+            .map(|arg| SLOW_ARG_OVERHEAD_BYTES + arg.len())
+            .sum();
+        let mut memory = shared.core.store().budget().charge(Table::SlowLog);
         let mut entries = self.entries.lock();
+        while !memory.try_set(SLOW_ENTRY_OVERHEAD_BYTES + name.len() + arg_bytes) {
+            if entries.1.pop_back().is_none() {
+                return;
+            }
+        }
         let id = entries.0;
         entries.0 += 1;
         entries.1.push_front(SlowCommand {
@@ -472,7 +488,8 @@ impl SlowLog {
             micros: u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX),
             args: logged_args,
             address: client.address.clone(),
-            name: client.name(),
+            name,
+            _memory: memory,
         });
         while entries.1.len() as u64 > self.max_len() {
             entries.1.pop_back();

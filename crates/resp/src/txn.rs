@@ -72,6 +72,8 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> SessionResult {
             Some(watched) => watched,
             None => watch_here(s, key, has_waited)?,
         };
+        let memory = &mut s.charges.watched_keys;
+        memory.set(memory.bytes() + size_of::<Watched>() + key.len())?;
         s.connection.watched.push(watched);
     }
     s.out.ok();
@@ -113,6 +115,7 @@ fn watch_here(s: &mut Session, key: &[u8], may_be_overdue: bool) -> Result<Watch
 
 pub(crate) fn unwatch(s: &mut Session, _: Args<'_>) -> CommandResult {
     s.connection.watched.clear();
+    s.charges.watched_keys.clear();
     s.refused.watch = false;
     s.out.ok();
     Ok(())

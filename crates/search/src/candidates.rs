@@ -18,6 +18,8 @@ const MAX_STEPS: usize = 1 << 24;
 const MAX_COLLECTED_BYTES: usize = 16 << 20;
 /// The memory of a collected key, besides its bytes.
 const KEY_OVERHEAD_BYTES: usize = 32;
+/// Memory for keys is allocated in multiples of this.
+const ALLOCATION_BYTES: usize = 4 << 10;
 /// An intersection uses at most this many ordered parts, because each is an open scan.
 const MAX_ORDERED_PARTS: usize = 16;
 /// What opening a scan or seeking in it costs, in steps.
@@ -89,6 +91,8 @@ struct Collector<'a> {
     corpus: &'a dyn Corpus,
     keys: Vec<Box<[u8]>>,
     bytes: usize,
+    allocated_bytes: usize,
+    max_bytes: usize,
     /// `None` once it has given up.
     steps_left: Option<usize>,
 }
@@ -99,6 +103,8 @@ impl<'a> Collector<'a> {
             corpus,
             keys: Vec::new(),
             bytes: 0,
+            allocated_bytes: 0,
+            max_bytes: corpus.memory_bytes().min(MAX_COLLECTED_BYTES),
             steps_left: Some(steps),
         }
     }
@@ -107,20 +113,26 @@ impl<'a> Collector<'a> {
     fn spend(&mut self, steps: usize) -> Result<bool> {
         self.corpus.spend(steps)?;
         let left = self.steps_left.and_then(|left| left.checked_sub(steps));
-        self.steps_left = left.filter(|_| self.bytes <= MAX_COLLECTED_BYTES);
+        self.steps_left = left.filter(|_| self.bytes <= self.max_bytes);
         Ok(self.steps_left.is_some())
     }
 
-    fn keep(&mut self, key: &[u8]) {
+    fn keep(&mut self, key: &[u8]) -> Result<()> {
         self.bytes += key.len() + KEY_OVERHEAD_BYTES;
+        if self.bytes > self.allocated_bytes {
+            let more = (self.bytes - self.allocated_bytes).next_multiple_of(ALLOCATION_BYTES);
+            self.corpus.allocate(more)?;
+            self.allocated_bytes += more;
+        }
         self.keys.push(key.into());
+        Ok(())
     }
 
     fn finish(self) -> Result<Option<Cursor>> {
         if self.steps_left.is_none() {
+            self.corpus.release(self.allocated_bytes);
             return Ok(None);
         }
-        self.corpus.allocate(self.bytes)?;
         Ok(Some(Cursor::of(Box::new(KeyList::new(self.keys)))))
     }
 
@@ -138,7 +150,7 @@ impl<'a> Collector<'a> {
                 let mut scan = self.corpus.entries(term)?;
                 while self.spend(1)? && scan.next()? {
                     if target.bound(scan.value()) <= *radius {
-                        self.keep(scan.key());
+                        self.keep(scan.key())?;
                     }
                 }
                 Ok(())
@@ -160,7 +172,7 @@ impl<'a> Collector<'a> {
             let Some(key) = cursor.key() else {
                 break;
             };
-            self.keep(key);
+            self.keep(key)?;
             set_to_successor(&mut next, key);
         }
         Ok(())
@@ -176,7 +188,7 @@ impl<'a> Collector<'a> {
         let last = &last[shared..];
         while self.spend(1)? && scan.next()? {
             match scan.key().split_at_checked(last.len()) {
-                Some((term, key)) if term <= last => self.keep(key),
+                Some((term, key)) if term <= last => self.keep(key)?,
                 _ => break,
             }
         }
@@ -205,7 +217,7 @@ impl<'a> Collector<'a> {
                 continue;
             }
             if is_match == Some(true) {
-                self.keep(parts.next().unwrap_or_default());
+                self.keep(parts.next().unwrap_or_default())?;
             }
         }
         Ok(())

@@ -73,6 +73,14 @@ pub trait Corpus {
     /// Counts work, in units of about one step of a scan. Fails if the search must stop.
     fn spend(&self, steps: usize) -> Result<()>;
 
-    /// Counts memory that the search keeps until its end. Fails if there is none.
+    /// Counts memory that the search keeps until its end, or until it releases it. Fails if there is none.
     fn allocate(&self, bytes: usize) -> Result<()>;
+
+    /// Takes back memory that was allocated.
+    fn release(&self, _bytes: usize) {}
+
+    /// The memory that a search can expect to get if it runs alone.
+    fn memory_bytes(&self) -> usize {
+        usize::MAX
+    }
 }

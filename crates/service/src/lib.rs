@@ -19,8 +19,9 @@
 //! No component knows `Core` or `Service`.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `temp_checkpoints`, `compactions`,
-//! `namespaces`, `range_scan`, `command::forward`, `command::publish`, `command::counts`, `command::coordinator`,
-//! `command::router`, `command::blocking`, `service`, `request`, `input_buffer`, `reserved_bytes`, `redis`, `shard`.
+//! `namespaces`, `reserved_bytes`, `range_scan`, `command::forward`, `command::publish`, `command::counts`,
+//! `command::coordinator`, `command::router`, `command::blocking`, `service`, `request`, `input_buffer`, `redis`,
+//! `shard`.
 #![deny(missing_docs)]
 
 mod command;

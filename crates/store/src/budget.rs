@@ -8,6 +8,10 @@
 //! * Accounts leave a quarter of the budget free, so that a large command does not make the server reject small writes.
 //! * One account at a time may overdraw the budget, by up to its size. So one of several large commands always
 //!   finishes, and a script that runs alone has room for its heap, its writes and its reply.
+//! * [Tables](Table), which outlive requests, take their memory from that overdraft. So they never keep a request body
+//!   out, a command that runs alone still gets the whole limit, and the sum is at most twice the limit.
+
+mod tables;
 
 use std::sync::Arc;
 
@@ -17,6 +21,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{Error, RETRY_LATER_MS, Result};
+
+pub use tables::{Charge, Table, Tables};
 
 /// Replies of at least this many bytes count against the budget.
 pub const COUNTED_REPLY_BYTES: usize = 64 << 10;
@@ -29,7 +35,7 @@ const ELEMENT_OVERHEAD_BYTES: usize = 64;
 /// Maximum replies that stream at a time. Each occupies a thread of the blocking pool for as long as its client reads.
 const MAX_STREAMS: usize = 64;
 
-/// The memory that requests in flight may use together.
+/// The memory that requests in flight and tables may use together.
 #[derive(Clone, Debug)]
 pub struct Budget(Arc<Shared>);
 
@@ -40,10 +46,12 @@ struct Shared {
     /// One permit, for the account that exceeds the budget.
     overdraft: Arc<Semaphore>,
     streams: Arc<Semaphore>,
+    tables: Arc<Tables>,
 }
 
 impl Budget {
-    pub(crate) fn new(limits: &Limits) -> Self {
+    /// An unused budget.
+    pub fn new(limits: &Limits) -> Self {
         let limit = limits.inflight_bytes;
         let permits = usize::try_from(limit).unwrap_or(usize::MAX);
         Self(Arc::new(Shared {
@@ -51,6 +59,7 @@ impl Budget {
             free: Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS))),
             overdraft: Arc::new(Semaphore::new(1)),
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
+            tables: Arc::new(Tables::new(permits)),
         }))
     }
 
@@ -124,10 +133,34 @@ impl Budget {
         Arc::clone(&self.0.streams).try_acquire_owned().ok()
     }
 
+    /// Reserves memory for a message whose receiver lags. Such messages leave a quarter of the budget to requests.
+    pub fn reserve_message(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        if self.used_bytes() + bytes as u64 > self.0.limit / 4 * 3 {
+            return None;
+        }
+        self.reserve_body(bytes).ok()
+    }
+
+    /// Opens an empty charge for a table.
+    pub fn charge(&self, table: Table) -> Charge {
+        Charge::new(Arc::clone(&self.0.tables), table)
+    }
+
+    /// The memory of the tables.
+    pub fn tables(&self) -> &Tables {
+        &self.0.tables
+    }
+
     /// Opens an empty account.
     pub fn account(&self) -> Account {
+        self.account_from(UNCOUNTED_BYTES)
+    }
+
+    /// Opens an empty account that counts from `uncounted` bytes on.
+    pub fn account_from(&self, uncounted: usize) -> Account {
         Account(Arc::new(Mutex::new(Balance {
             budget: self.clone(),
+            uncounted,
             bytes: [0; 4],
             counted: 0,
             reserved: Vec::new(),
@@ -142,7 +175,7 @@ impl Budget {
         self.used_bytes() + bytes as u64 <= self.0.limit / 2
     }
 
-    /// The bytes that are reserved now.
+    /// The bytes that requests and messages have reserved now.
     #[inline]
     pub fn used_bytes(&self) -> u64 {
         let free = self.0.free.available_permits() as u64;
@@ -170,6 +203,7 @@ pub struct Account(Arc<Mutex<Balance>>);
 #[derive(Debug)]
 struct Balance {
     budget: Budget,
+    uncounted: usize,
     /// Bytes per [`Usage`].
     bytes: [usize; 4],
     /// The part of `bytes` that counts, rounded up. The overdraft covers what `reserved` does not.
@@ -188,6 +222,14 @@ impl Account {
         let mut balance = self.0.lock();
         let sum = balance.bytes[Usage::Intermediate as usize].saturating_add(bytes);
         balance.set(Usage::Intermediate, sum)
+    }
+
+    /// Takes back `bytes` of intermediate results.
+    pub fn subtract(&self, bytes: usize) {
+        let mut balance = self.0.lock();
+        let rest = balance.bytes[Usage::Intermediate as usize].saturating_sub(bytes);
+        // Only growth can fail.
+        let _ = balance.set(Usage::Intermediate, rest);
     }
 
     /// Counts a collected element of `bytes`. Fails like [`Account::add`].
@@ -223,7 +265,7 @@ impl Balance {
         all[usage as usize] = bytes;
         let sum = all.into_iter().fold(0, usize::saturating_add);
         let replies = all[Usage::Replies as usize].saturating_sub(COUNTED_REPLY_BYTES);
-        let counted = sum.saturating_sub(UNCOUNTED_BYTES).max(replies);
+        let counted = sum.saturating_sub(self.uncounted).max(replies);
         let counted = counted.div_ceil(STEP_BYTES) * STEP_BYTES;
         if counted > self.counted {
             self.grow(counted)?;
@@ -241,7 +283,10 @@ impl Balance {
         let limit = self.budget.limit_bytes();
         let available = shared.free.available_permits().saturating_sub(limit / 4);
         let missing = counted - self.reserved_bytes;
-        if missing.saturating_sub(available) > limit {
+        let max_overdraft = limit
+            .saturating_sub(shared.tables.total_bytes())
+            .max(limit / 4);
+        if missing.saturating_sub(available) > max_overdraft {
             return Err(self.budget.exceeded());
         }
         let permit = self.budget.reserve_body(missing.min(available)).ok();
@@ -318,5 +363,20 @@ mod tests {
         second.add(8 * MIB).unwrap();
         drop((first, second));
         assert_eq!(budget.used_bytes(), 0);
+    }
+
+    #[test]
+    fn tables_shrink_the_overdraft_and_leave_the_limit_to_requests() {
+        let budget = budget();
+        let mut charge = budget.charge(Table::Tracking);
+        charge.set(6 * MIB).unwrap();
+        drop(budget.reserve_body(8 * MIB).unwrap());
+        let account = budget.account_from(0);
+        account.add(8 * MIB).unwrap();
+        account.add(1).unwrap_err();
+        drop(charge);
+        account.add(6 * MIB).unwrap();
+        account.subtract(13 * MIB);
+        assert_eq!(budget.used_bytes(), 1 << 20);
     }
 }

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
+use firn_store::budget::{self, Charge};
 use mlua::state::{GcIncParams, GcMode};
 use mlua::{Function, Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
 
@@ -25,6 +26,10 @@ use crate::state::script_registry::{Generation, Kind, ScriptId};
 
 /// An interpreter whose heap is larger than this after a collection is dropped.
 const MAX_IDLE_HEAP_BYTES: usize = 16 << 20;
+/// An idle heap is charged in multiples of this, so that most scripts do not change the charge.
+const HEAP_STEP_BYTES: usize = 128 << 10;
+/// This much is not charged on an event loop. There are few of them, and they must not lose their interpreters.
+const EVENT_LOOP_HEAP_BYTES: usize = 1 << 20;
 /// Compiled scripts that an interpreter caches.
 const MAX_COMPILED: usize = 1_000;
 
@@ -32,7 +37,8 @@ const MAX_COMPILED: usize = 1_000;
 const GC_PAUSE_PERCENT: i32 = 400;
 
 thread_local! {
-    static VM: RefCell<Option<Box<Vm>>> = const { RefCell::new(None) };
+    /// The idle interpreter, and the charge for its heap.
+    static VM: RefCell<Option<(Box<Vm>, Charge)>> = const { RefCell::new(None) };
 }
 
 /// A script that an interpreter has compiled.
@@ -107,9 +113,15 @@ impl Vm {
         work: impl FnOnce(&mut Self, &mut Context) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
         let running = s.redis().scripts().begin(kind)?;
-        let mut vm = match VM.with(RefCell::take) {
-            Some(vm) => vm,
-            None => Box::new(Self::new().map_err(|error| to_command_error(&error))?),
+        let (mut vm, mut memory) = match VM.with(RefCell::take) {
+            Some(idle) => idle,
+            None => {
+                let vm = Self::new().map_err(|error| to_command_error(&error))?;
+                (
+                    Box::new(vm),
+                    s.store().budget().charge(budget::Table::Interpreters),
+                )
+            }
         };
         vm.state.reset(s);
         if let Some(supervisor) = &s.scripts.supervisor {
@@ -127,8 +139,13 @@ impl Vm {
         if let Some(supervisor) = &s.scripts.supervisor {
             supervisor.set_running(None);
         }
-        if vm.clean_up().unwrap_or(false) {
-            VM.with(|cached| cached.replace(Some(vm)));
+        let uncounted_bytes = if s.may_block {
+            0
+        } else {
+            EVENT_LOOP_HEAP_BYTES
+        };
+        if vm.clean_up(&mut memory, uncounted_bytes).unwrap_or(false) {
+            VM.with(|cached| cached.replace(Some((vm, memory))));
         }
         cause.map_or(done, Err)
     }
@@ -139,13 +156,16 @@ impl Vm {
     }
 
     /// Removes what the next caller must not see, and frees a large heap. Returns whether to keep the interpreter.
-    fn clean_up(&self) -> mlua::Result<bool> {
+    fn clean_up(&self, memory: &mut Charge, uncounted_bytes: usize) -> mlua::Result<bool> {
         self.state.buffers.borrow_mut().shrink();
         self.lua.set_memory_limit(MAX_HEAP_BYTES)?;
         if self.is_loading.take() {
             self.end_load.call::<()>(())?;
         }
-        let is_small = || self.lua.used_memory() <= MAX_IDLE_HEAP_BYTES;
+        let mut is_small = || {
+            let bytes = self.lua.used_memory().next_multiple_of(HEAP_STEP_BYTES);
+            bytes <= MAX_IDLE_HEAP_BYTES && memory.try_set(bytes.saturating_sub(uncounted_bytes))
+        };
         if is_small() {
             return Ok(true);
         }

@@ -28,6 +28,8 @@ use crate::state::Redis;
 
 /// The clock is read after this many steps.
 const STEPS_PER_CHECK: usize = 1_024;
+/// What a search may collect without counting. It is little, because hundreds of searches can run at once.
+const UNCOUNTED_SEARCH_BYTES: usize = 64 << 10;
 /// Reading a document counts as this many steps, and one more for each of these many bytes.
 const STEPS_PER_READ: usize = 32;
 const BYTES_PER_STEP: usize = 16;
@@ -205,7 +207,7 @@ impl<'a> StoredIndex<'a> {
             timeout,
             deadline: redis.store.clock().monotonic() + timeout,
             steps: Cell::new(0),
-            memory: redis.store.budget().account(),
+            memory: redis.store.budget().account_from(UNCOUNTED_SEARCH_BYTES),
         })
     }
 
@@ -359,5 +361,13 @@ impl Corpus for StoredIndex<'_> {
 
     fn allocate(&self, bytes: usize) -> firn_search::Result<()> {
         self.memory.add(bytes).map_err(failed)
+    }
+
+    fn release(&self, bytes: usize) {
+        self.memory.subtract(bytes);
+    }
+
+    fn memory_bytes(&self) -> usize {
+        usize::try_from(self.redis.store.limits().inflight_bytes).unwrap_or(usize::MAX)
     }
 }

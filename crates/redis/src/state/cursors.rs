@@ -3,25 +3,34 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use firn_store::budget::{Budget, Charge, Table};
 use parking_lot::Mutex;
 
 /// Maximum number of cursors. The oldest is evicted first.
 const MAX_CURSORS: usize = 65_536;
-/// Maximum total size of the cursors' keys, in bytes.
-const MAX_CURSOR_BYTES: usize = 16 << 20;
+/// The memory of a cursor, besides the bytes of its key.
+const CURSOR_BYTES: usize = 96;
 
 /// The cursors of all scans.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Cursors(Mutex<State>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     keys: BTreeMap<u64, Arc<[u8]>>,
     order: VecDeque<u64>,
-    bytes: usize,
+    memory: Charge,
 }
 
 impl Cursors {
+    pub(crate) fn new(budget: &Budget) -> Self {
+        Self(Mutex::new(State {
+            keys: BTreeMap::new(),
+            order: VecDeque::new(),
+            memory: budget.charge(Table::Cursors),
+        }))
+    }
+
     /// Stores the key after which a scan resumes. Returns a nonzero cursor derived from `random`.
     pub fn insert(&self, after: Vec<u8>, random: u64) -> u64 {
         let id = (random >> 1).max(1);
@@ -35,17 +44,17 @@ impl Cursors {
         if state.keys.contains_key(&id) {
             return;
         }
-        state.bytes += after.len();
-        state.order.push_back(id);
-        state.keys.insert(id, Arc::from(after));
-        while state.order.len() > MAX_CURSORS || state.bytes > MAX_CURSOR_BYTES {
+        while state.order.len() >= MAX_CURSORS || !state.memory.try_add(CURSOR_BYTES + after.len())
+        {
             let Some(oldest) = state.order.pop_front() else {
-                break;
+                return;
             };
             if let Some(key) = state.keys.remove(&oldest) {
-                state.bytes -= key.len();
+                state.memory.release(CURSOR_BYTES + key.len());
             }
         }
+        state.order.push_back(id);
+        state.keys.insert(id, Arc::from(after));
     }
 
     /// The key after which the scan with cursor `id` resumes.

@@ -85,8 +85,7 @@ impl Redis {
     pub fn new(store: Arc<Store>) -> Arc<Self> {
         Arc::new(Self {
             backlog: Backlog::default(),
-            store,
-            cursors: Cursors::default(),
+            cursors: Cursors::new(store.budget()),
             key_counts: KeyCounts::default(),
             key_summaries: Summaries::default(),
             rank_nodes: NodeCache::default(),
@@ -97,12 +96,13 @@ impl Redis {
             parameters: Parameters::default(),
             max_memory: MaxMemory::default(),
             result_quota: ResultQuota::default(),
-            scripts: Scripts::default(),
+            scripts: Scripts::new(store.budget()),
             subscribers: OnceLock::new(),
             notify_flags: AtomicU32::new(0),
             last_time_micros: AtomicU64::new(0),
             namespace_creator: OnceLock::new(),
             instance_id: OnceLock::new(),
+            store,
         })
     }
 

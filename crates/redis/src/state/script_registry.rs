@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::key::SeqNo;
+use firn_store::budget::{Budget, Charge, Table};
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use parking_lot::Mutex;
 use sha1::{Digest, Sha1};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Maximum total size of the cached sources. A client that gets `NOSCRIPT` sends its script again.
-const MAX_CACHE_BYTES: usize = 64 << 20;
+/// The memory of a cached script, besides the bytes of its source.
+const SCRIPT_BYTES: usize = 128;
 /// Maximum number of scripts on the blocking pool. Others wait, so that threads remain for reads from disk.
 const MAX_BLOCKING: usize = 64;
 /// How long a script waits for a permit to use the blocking pool.
@@ -88,10 +89,10 @@ fn next_generation() -> u64 {
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     sources: BTreeMap<ScriptId, Arc<[u8]>>,
-    bytes: usize,
+    memory: Charge,
     /// The last `SCRIPT FLUSH` deletes the stored scripts up to this version, once its write is committed.
     flushed: Option<SeqNo>,
     /// Hashes of the scripts that this node has forwarded and the leader has answered.
@@ -114,10 +115,15 @@ pub struct Scripts {
     blocking: Arc<Semaphore>,
 }
 
-impl Default for Scripts {
-    fn default() -> Self {
+impl Scripts {
+    pub(crate) fn new(budget: &Budget) -> Self {
         Self {
-            state: Mutex::default(),
+            state: Mutex::new(State {
+                sources: BTreeMap::new(),
+                memory: budget.charge(Table::Scripts),
+                flushed: None,
+                completed: BTreeSet::new(),
+            }),
             generation: AtomicU64::new(next_generation()),
             running: Default::default(),
             is_disabled: AtomicBool::new(false),
@@ -178,10 +184,17 @@ impl Scripts {
 
     fn insert(&self, state: &mut State, id: ScriptId, source: Arc<[u8]>) -> Generation {
         if !state.sources.contains_key(&id) {
-            if state.bytes + source.len() > MAX_CACHE_BYTES {
-                self.clear(state);
+            while !state.memory.try_add(SCRIPT_BYTES + source.len()) {
+                // IDs are hashes, so the next one is a random one. After `NOSCRIPT`, a client sends its script again.
+                let next = state.sources.range(id..).chain(&state.sources).next();
+                let Some((&evicted, text)) = next else {
+                    // The cache is never in this generation.
+                    return Generation(next_generation());
+                };
+                state.memory.release(SCRIPT_BYTES + text.len());
+                state.sources.remove(&evicted);
+                self.generation.store(next_generation(), Ordering::Release);
             }
-            state.bytes += source.len();
             state.sources.insert(id, source);
         }
         self.generation()
@@ -189,7 +202,7 @@ impl Scripts {
 
     fn clear(&self, state: &mut State) {
         state.sources.clear();
-        state.bytes = 0;
+        state.memory.clear();
         self.generation.store(next_generation(), Ordering::Release);
     }
 

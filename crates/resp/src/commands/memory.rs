@@ -26,7 +26,9 @@ pub(crate) struct Memory {
 pub(crate) fn measure(shared: &Shared) -> Memory {
     let stats = shared.core.engine_stats();
     let dataset = stats.memory.memtables + stats.memory.block_cache;
-    let buffers = stats.watch.memory_bytes + shared.core.store().budget().used_bytes();
+    let budget = shared.core.store().budget();
+    let buffers =
+        stats.watch.memory_bytes + budget.used_bytes() + budget.tables().total_bytes() as u64;
     let of_client = |client: &Arc<Client>| (size_of::<Session>() + client.memory_bytes()) as u64;
     let clients: u64 = shared.clients.lock().values().map(of_client).sum();
     let used = dataset + stats.memory.tables + buffers + clients;

@@ -1,5 +1,6 @@
 //! The input and output of a connection: reads and writes with their timeouts, and the messages that others push to it.
 
+use std::collections::VecDeque;
 use std::future::{Future as _, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
@@ -8,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use firn_service::input_buffer::{BUFFER_INPUT_AFTER, ClientStream, InputBuffer, Peer};
+use firn_service::reserved_bytes::ReservedBytes;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::Sleep;
@@ -18,6 +20,8 @@ use crate::stats::ThreadCounters;
 
 /// The largest capacity of a buffer that an idle connection keeps, in bytes.
 pub(super) const MAX_IDLE_BUFFER: usize = 64 << 10;
+/// Queued messages are joined into writes of about this size.
+const MESSAGE_WRITE_BYTES: usize = 256 << 10;
 
 /// The timeouts of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +46,7 @@ pub(super) struct Socket {
     /// Input that arrived while the connection was waiting.
     pub(super) input_buffer: InputBuffer,
     /// Pushed messages that have not been sent yet.
-    pub(super) messages: Vec<bytes::Bytes>,
+    pub(super) messages: VecDeque<bytes::Bytes>,
     /// Dropped once those messages are sent, or cannot be sent now.
     pub(super) receipts: Vec<mpsc::Sender<()>>,
     /// The server is shutting down: close once no commands are pending.
@@ -72,13 +76,14 @@ impl Socket {
     pub(super) fn poll_mailbox(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while let Poll::Ready(received) = self.inbox.poll_recv(cx) {
             match received {
-                Some(ClientMessage::Message(message)) => self.messages.push(message),
-                Some(ClientMessage::Changed(changed)) => {
+                Some(ClientMessage::Message(message)) => self.messages.push_back(message),
+                Some(ClientMessage::Changed(changed, reserved)) => {
                     self.client.dequeue_bytes(changed.size());
                     let message = changed.message(self.client.proto(), self.client.is_subscribed());
                     if let Some(message) = message {
                         self.client.queue_bytes(message.len());
-                        self.messages.push(message.into());
+                        self.messages
+                            .push_back(ReservedBytes::wrap(message.into(), reserved));
                     }
                 }
                 Some(ClientMessage::Receipt(receipt)) => self.receipts.push(receipt),
@@ -181,7 +186,19 @@ impl Socket {
 
     pub(super) async fn send_messages(&mut self, session: &mut Session) -> io::Result<()> {
         while !self.messages.is_empty() {
-            let concatenated = std::mem::take(&mut self.messages).concat();
+            // Copy only a part at a time. The messages keep their memory reserved until they are sent.
+            let mut sending = Vec::new();
+            let mut bytes = 0;
+            while bytes < MESSAGE_WRITE_BYTES
+                && let Some(message) = self.messages.pop_front()
+            {
+                bytes += message.len();
+                sending.push(message);
+            }
+            if self.messages.is_empty() {
+                self.messages.shrink_to_fit();
+            }
+            let concatenated = sending.concat();
             if session.check_login() {
                 let may_read_ahead = !session.is_unauthenticated();
                 self.write_bytes(&concatenated, may_read_ahead).await?;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use firn_replica::NodeId;
 use firn_replica::message::{Request, Response};
 use firn_replica::transport::{Class, Peer, Transport};
+use firn_service::budget::{Budget, Charge, Table};
 use firn_service::redis::encode_published;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -35,6 +36,8 @@ const CALL_VERSION: u16 = 2;
 
 #[derive(Debug)]
 struct Queued {
+    /// Empty if a client waits for the item, and so cannot add another.
+    _memory: Charge,
     item: Item,
     /// Dropping it lets the waiting client continue.
     answer: Option<oneshot::Sender<Bytes>>,
@@ -57,6 +60,7 @@ struct State {
 pub(super) struct Link {
     transport: Arc<dyn Transport>,
     dropped: Counter,
+    budget: Budget,
     state: Mutex<State>,
     has_items: Notify,
 }
@@ -66,10 +70,12 @@ impl Link {
         (id, address): (NodeId, String),
         transport: Arc<dyn Transport>,
         dropped: Counter,
+        budget: Budget,
     ) -> Self {
         Self {
             transport,
             dropped,
+            budget,
             state: Mutex::new(State {
                 peer: Peer { id, address },
                 is_up: true,
@@ -95,14 +101,20 @@ impl Link {
         let state = &mut *self.state.lock();
         let bytes = item.body.len() + ITEM_OVERHEAD_BYTES;
         let is_awaited = state.is_up && (!state.is_standby || item.messages == 0);
+        let mut memory = self.budget.charge(Table::Relay);
+        let mut has_room = || state.bytes + bytes <= MAX_QUEUED_BYTES && memory.try_set(bytes);
         // A question is useless if nobody waits for its answer.
-        if !is_awaited && (item.messages == 0 || state.bytes + bytes > MAX_QUEUED_BYTES) {
+        if !is_awaited && (item.messages == 0 || !has_room()) {
             self.count_dropped(state, item.messages);
             return None;
         }
         let (answer, receiver) = is_awaited.then(oneshot::channel).unzip();
         state.bytes += bytes;
-        state.queue.push_back(Queued { item, answer });
+        state.queue.push_back(Queued {
+            _memory: memory,
+            item,
+            answer,
+        });
         self.has_items.notify_one();
         receiver
     }
@@ -264,7 +276,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stalled_node_releases_publishers_and_has_a_bounded_queue() {
         let dropped = Counter::default();
-        let link = Link::new((2, String::new()), Arc::new(Stalled), dropped.clone());
+        let budget = Budget::new(&firn_api::limits::Limits::default());
+        let link = Link::new(
+            (2, String::new()),
+            Arc::new(Stalled),
+            dropped.clone(),
+            budget,
+        );
         let mut messages = wire::Messages::default();
         messages.push(Message {
             channel: b"c",

@@ -250,6 +250,7 @@ impl Session {
     pub(crate) fn stop_tracking(&mut self) {
         if self.caching.tracking.take().is_some() {
             self.shared.trackers.leave(self.client.id);
+            self.charges.prefixes.clear();
             self.client.record_tracking(None);
             self.connection.recent_writes = None;
             self.caching.script_reads.clear();

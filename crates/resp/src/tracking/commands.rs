@@ -11,6 +11,10 @@ use crate::session::{
 use crate::tracking::options::{TrackingMode, TrackingOptions};
 use crate::tracking::table::Tracker;
 
+/// The memory of a prefix besides its bytes, which the session, its tracker and the table each have.
+const PREFIX_BYTES: usize = 320;
+const PREFIX_COPIES: usize = 3;
+
 const NO_CACHING: CommandError = command_error(
     "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
 );
@@ -165,6 +169,11 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
         let hidden = all.filter(|db| opts.check_prefixes(caller, *db).is_err());
         opts.hidden_databases = hidden.collect();
     }
+    let mut bytes = 0;
+    for prefix in opts.prefixes() {
+        bytes += PREFIX_BYTES + PREFIX_COPIES * prefix.len();
+    }
+    s.charges.prefixes.set(bytes)?;
     let target = opts.redirect.and_then(|id| {
         let clients = s.shared.clients.lock();
         clients.get(&id).cloned()

@@ -1,14 +1,15 @@
 //! The tracking table: which clients have read which keys, and where their invalidations go.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use firn_service::budget::{Budget, Charge, Table};
 use firn_service::redis::recent_writes::RecentWrites;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::clients::{Client, ClientMessage};
+use crate::clients::Client;
 use crate::invalidation::{Invalidation, InvalidationKind};
 use crate::tracking::options::TrackingOptions;
 use crate::tracking::prefixes::Prefixes;
@@ -20,9 +21,17 @@ const DEFAULT_MAX_KEYS: usize = 1_000_000;
 const MAX_EVICTION_MESSAGES: usize = 1_000;
 /// From this many readers of a key on, departed readers are pruned whenever their number reaches a power of two.
 const PRUNE_THRESHOLD: usize = 8;
+/// The memory of a tracked key besides its bytes, and that of each reader.
+const KEY_BYTES: usize = 224;
+const READER_BYTES: usize = 48;
 
 /// A key in a database.
 pub(crate) type Key = (usize, Vec<u8>);
+
+/// The memory of a tracked key without its readers. One that expires is stored twice.
+fn memory_of(key: &Key) -> usize {
+    KEY_BYTES + 2 * key.1.len()
+}
 
 /// The version of a key that a reader has cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +43,7 @@ enum ReadState {
 }
 
 /// A tracked key.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct TrackedKey {
     /// The client ID and the cached version of each reader.
     readers: Vec<(u64, ReadState)>,
@@ -68,8 +77,7 @@ impl Tracker {
             recent_writes: self.recent_writes.clone(),
             is_redirected,
         };
-        let size = changed.size();
-        target.push(ClientMessage::Changed(changed), size);
+        target.push_invalidation(changed);
         Arc::clone(target)
     }
 }
@@ -78,13 +86,18 @@ impl Tracker {
 /// message.
 type Invalidations = BTreeMap<(u64, Vec<u8>), Vec<(Vec<u8>, u64)>>;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     trackers: BTreeMap<u64, Tracker>,
     prefixes: Prefixes,
-    keys: HashMap<Key, TrackedKey>,
+    keys: BTreeMap<Key, TrackedKey>,
     /// The number of readers, summed over `keys`.
     reader_count: usize,
+    /// The sum of [`memory_of`] over `keys`.
+    key_bytes: usize,
+    memory: Charge,
+    /// Eviction goes round the keys in their order, and continues here.
+    last_evicted: Key,
     expiries: BTreeSet<(u64, Key)>,
     /// The version from which the changefeed is followed, or `None` if it is not followed.
     from: Option<u64>,
@@ -93,7 +106,7 @@ struct State {
 }
 
 /// All tracking clients and the keys that they have read.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Trackers {
     state: Mutex<State>,
     has_clients: AtomicBool,
@@ -105,9 +118,37 @@ pub struct Trackers {
 }
 
 impl State {
+    fn bytes(&self) -> usize {
+        self.key_bytes + READER_BYTES * self.reader_count
+    }
+
+    /// Releases the memory of the keys and readers that have been removed.
+    fn release_memory(&mut self) {
+        self.memory
+            .release(self.memory.bytes().saturating_sub(self.bytes()));
+    }
+
+    /// Invalidates other keys until there is room for `key` with one more reader.
+    fn make_room(&mut self, key: &Key, invalidated: &mut Invalidations) {
+        let is_new = !self.keys.contains_key(key);
+        let more = READER_BYTES + if is_new { memory_of(key) } else { 0 };
+        let max_keys = self.max_keys.unwrap_or(DEFAULT_MAX_KEYS);
+        while is_new && self.keys.len() >= max_keys || !self.memory.try_set(self.bytes() + more) {
+            let mut round = self.keys.range(&self.last_evicted..).chain(&self.keys);
+            let Some((other, _)) = round.find(|(other, _)| *other != key) else {
+                return;
+            };
+            let other = other.clone();
+            self.change((&other, u64::MAX), invalidated);
+            self.last_evicted = other;
+        }
+    }
+
     fn forget_keys(&mut self) {
-        self.keys = HashMap::new();
+        self.keys = BTreeMap::new();
         self.reader_count = 0;
+        self.key_bytes = 0;
+        self.memory.clear();
         self.expiries = BTreeSet::new();
     }
 
@@ -136,10 +177,13 @@ impl State {
             self.reader_count += tracked.readers.len();
             if tracked.readers.is_empty()
                 && let Some(tracked) = self.keys.remove(key)
-                && let Some(at) = tracked.expires_at_ms
             {
-                self.expiries.remove(&(at, key.clone()));
+                self.key_bytes -= memory_of(key);
+                if let Some(at) = tracked.expires_at_ms {
+                    self.expiries.remove(&(at, key.clone()));
+                }
             }
+            self.release_memory();
         }
     }
 
@@ -176,6 +220,28 @@ impl State {
 }
 
 impl Trackers {
+    pub(crate) fn new(budget: &Budget) -> Self {
+        let state = State {
+            trackers: BTreeMap::new(),
+            prefixes: Prefixes::default(),
+            keys: BTreeMap::new(),
+            reader_count: 0,
+            key_bytes: 0,
+            memory: budget.charge(Table::Tracking),
+            last_evicted: Key::default(),
+            expiries: BTreeSet::new(),
+            from: None,
+            max_keys: None,
+        };
+        Self {
+            state: Mutex::new(state),
+            has_clients: AtomicBool::new(false),
+            has_prefixes: AtomicBool::new(false),
+            progress: Progress::default(),
+            tracking_enabled: Notify::new(),
+        }
+    }
+
     /// Whether any client is tracking.
     #[inline]
     pub(crate) fn any(&self) -> bool {
@@ -290,27 +356,30 @@ impl Trackers {
     pub(crate) fn track_read(&self, db: usize, key: &[u8], reader: u64) -> bool {
         let state = &mut *self.state.lock();
         let key = (db, key.to_vec());
-        let mut invalidated = Invalidations::new();
-        if state.keys.len() >= state.max_keys.unwrap_or(DEFAULT_MAX_KEYS)
-            && !state.keys.contains_key(&key)
-            && let Some(other) = state.keys.keys().next().cloned()
+        if let Some(tracked) = state.keys.get(&key)
+            && let Some((_, seen)) = tracked.readers.iter().find(|(id, _)| *id == reader)
         {
-            state.change((&other, u64::MAX), &mut invalidated);
+            // A reader whose earlier read was denied is still `Reading`, and must read again.
+            return matches!(seen, ReadState::Reading(_));
         }
-        let readers = &mut state.keys.entry(key).or_default().readers;
-        // A reader whose earlier read was denied is still `Reading`, and must read again.
-        let existing = readers.iter().find(|(id, _)| *id == reader);
-        let is_new = !matches!(existing, Some((_, ReadState::Version(_))));
-        if existing.is_none() {
-            state.reader_count -= readers.len();
-            if readers.len() >= PRUNE_THRESHOLD && readers.len().is_power_of_two() {
-                readers.retain(|(id, _)| state.trackers.contains_key(id));
+        let mut invalidated = Invalidations::new();
+        state.make_room(&key, &mut invalidated);
+        let tracked = state.keys.entry(key).or_insert_with_key(|key| {
+            state.key_bytes += memory_of(key);
+            TrackedKey {
+                readers: Vec::with_capacity(1),
+                expires_at_ms: None,
             }
-            readers.push((reader, ReadState::Reading(0)));
-            state.reader_count += readers.len();
+        });
+        let readers = &mut tracked.readers;
+        state.reader_count -= readers.len();
+        if readers.len() >= PRUNE_THRESHOLD && readers.len().is_power_of_two() {
+            readers.retain(|(id, _)| state.trackers.contains_key(id));
         }
+        readers.push((reader, ReadState::Reading(0)));
+        state.reader_count += readers.len();
         send_invalidations(state, invalidated);
-        is_new
+        true
     }
 
     /// Records the version and expiry that a reader found after `track_read`. Returns `false` if the key has changed
@@ -437,11 +506,23 @@ mod tests {
     use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
     use super::*;
+    use crate::clients::ClientMessage;
     use crate::tracking::options::TrackingMode;
+
+    fn budget() -> Budget {
+        Budget::new(&firn_api::limits::Limits::default())
+    }
 
     fn tracker(id: u64, keys: TrackingMode) -> (Tracker, UnboundedReceiver<ClientMessage>) {
         let (mailbox, inbox) = unbounded_channel();
-        let client = Client::new(id, Default::default(), None, Duration::ZERO, mailbox);
+        let client = Client::new(
+            id,
+            Default::default(),
+            None,
+            Duration::ZERO,
+            mailbox,
+            budget(),
+        );
         let client = Arc::new(client);
         let opts = TrackingOptions {
             keys,
@@ -462,7 +543,7 @@ mod tests {
 
     fn invalidated(inbox: &mut UnboundedReceiver<ClientMessage>) -> Vec<String> {
         let mut invalidated = Vec::new();
-        while let Ok(ClientMessage::Changed(changed)) = inbox.try_recv() {
+        while let Ok(ClientMessage::Changed(changed, _)) = inbox.try_recv() {
             match changed.kind {
                 InvalidationKind::Keys(keys) => {
                     let names = keys.iter().map(|(key, _)| String::from_utf8_lossy(key));
@@ -476,7 +557,7 @@ mod tests {
 
     #[test]
     fn each_reader_gets_one_invalidation_for_unseen_changes() {
-        let trackers = Trackers::default();
+        let trackers = Trackers::new(&budget());
         let (one, mut inbox_one) = tracker(1, TrackingMode::Read);
         let (two, mut inbox_two) = tracker(2, TrackingMode::Read);
         let (three, mut inbox_three) = tracker(3, TrackingMode::Broadcast(vec![b"a".to_vec()]));
@@ -522,7 +603,7 @@ mod tests {
 
     #[test]
     fn expired_keys_are_invalidated_unless_their_expiry_changed() {
-        let trackers = Trackers::default();
+        let trackers = Trackers::new(&budget());
         let (one, mut received) = tracker(1, TrackingMode::Read);
         trackers.join(one, 0);
         for (key, at) in [(b"a", 10), (b"b", 20)] {

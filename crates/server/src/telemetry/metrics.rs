@@ -37,6 +37,7 @@ mod cache;
 mod certificates;
 mod reclaim;
 mod shards;
+mod tables;
 
 /// Labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -844,6 +845,7 @@ impl Collector for EngineCollector {
         let help = "Bytes of limits.inflight_bytes in use";
         to.encode_descriptor("request_body_bytes", help, None, MetricType::Gauge)?
             .encode_gauge(&inflight)?;
+        tables::encode(&mut to, self.core.store().budget().tables())?;
 
         let help = "Snapshots kept for further pages of ranges";
         to.encode_descriptor("range_snapshots", help, None, MetricType::Gauge)?

@@ -20,6 +20,8 @@ use firn_store::Store;
 use firn_store::error::Result;
 use parking_lot::Mutex;
 
+use crate::reserved_bytes::ReservedBytes;
+
 call! {
     /// Passes a call of a front end, or one published message, to the receiver's front end.
     pub(crate) struct PublishCall {
@@ -129,7 +131,11 @@ impl Publisher {
             (Some(subscribers), _) => subscribers.publish(messages).await,
             (None, Some(node)) => {
                 for &message in messages {
-                    node.broadcast(&wire::encode_published(message).into());
+                    let call = wire::encode_published(message);
+                    // A broadcast is best effort, and may wait for a slow node.
+                    if let Some(reserved) = self.store.budget().reserve_message(call.len()) {
+                        node.broadcast(&ReservedBytes::wrap(call.into(), Some(reserved)));
+                    }
                 }
                 self.publish_to_other_shards(messages).await;
             }

@@ -3,3 +3,4 @@
 mod memory;
 mod rate;
 pub(crate) mod slow_clients;
+mod tables;

@@ -1,0 +1,197 @@
+//! What clients leave in memory between their requests stays within the budget.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use firn_engine::Durability;
+use firn_io::Env;
+use firn_server::config::Config;
+use firn_service::budget::{Table, Tables};
+use firn_testkit::resp::{Reply, Resp, ok};
+use firn_testkit::server::{Running, Skewed};
+use firn_testkit::wait::eventually;
+
+const LIMIT_BYTES: usize = 16 << 20;
+/// This many of [`name`] do not fit into a table.
+const NAMES: usize = 240;
+
+fn configure(config: &mut Config) {
+    config.limits.value_bytes = 1 << 20;
+    config.limits.body_bytes = 1 << 20;
+    config.limits.inflight_bytes = LIMIT_BYTES as u64;
+    config.durability = Durability::Buffered;
+}
+
+fn name(n: usize) -> String {
+    format!("{n:04}").repeat(8_000)
+}
+
+fn tables(server: &Running) -> &Tables {
+    server.service.store().budget().tables()
+}
+
+async fn connect(server: &Running) -> Resp {
+    Resp::connect(server.resp.unwrap()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_tracked_key_is_invalidated_once_although_some_are_evicted() {
+    let server = Running::start_with(configure).await;
+    let mut client = connect(&server).await;
+    client.pipeline(&["HELLO 3", "CLIENT TRACKING ON"]).await;
+    let mut invalidated = BTreeSet::new();
+    let reads = (0..NAMES).map(|n| format!("GET {}", name(n)));
+    let writes = (0..NAMES).map(|n| format!("SET {} v", name(n)));
+    for line in reads.chain(writes).chain(["PING".to_owned()]) {
+        let mut reply = client.line(&line).await;
+        while let Reply::Push(push) = reply {
+            assert!(
+                push[1]
+                    .items()
+                    .iter()
+                    .all(|key| invalidated.insert(key.text()))
+            );
+            reply = client.reply().await;
+        }
+        assert!(tables(&server).bytes(Table::Tracking) < LIMIT_BYTES / 2);
+    }
+    assert_eq!(invalidated.len(), NAMES);
+    assert!(
+        server
+            .metric(r#"firn_client_table_overflows_total{table="tracking"}"#)
+            .await
+            > 0
+    );
+    assert_eq!(
+        server
+            .metric(r#"firn_client_table_bytes{table="tracking"}"#)
+            .await,
+        0
+    );
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deadlines_that_were_left_out_get_their_events() {
+    const HOUR_MS: i64 = 3_600_000;
+    const GROUP: usize = 70;
+    let clock = Arc::new(Skewed::default());
+    let env = Env {
+        clock: clock.clone(),
+        ..Env::os(2)
+    };
+    let server = Running::start_with_env(env, tempfile::tempdir().unwrap(), configure).await;
+    let mut client = connect(&server).await;
+    let mut subscriber = connect(&server).await;
+    client.line("CONFIG SET notify-keyspace-events Ex").await;
+    subscriber.line("SUBSCRIBE __keyevent@0__:expired").await;
+    let groups = [(0..GROUP, 10 * HOUR_MS), (GROUP..2 * GROUP, HOUR_MS)];
+    for (numbers, ttl_ms) in groups.clone() {
+        for n in numbers {
+            assert_eq!(
+                client.line(&format!("SET {} v PX {ttl_ms}", name(n))).await,
+                ok()
+            );
+        }
+    }
+    let tables = tables(&server);
+    eventually("the table is full", async || {
+        tables.overflows(Table::Expiries) > 0
+    })
+    .await;
+    for (numbers, ttl_ms) in groups.into_iter().rev() {
+        clock.ahead_ms.store(ttl_ms - HOUR_MS, Ordering::Relaxed);
+        let group_bytes = GROUP * 2 * name(0).len();
+        eventually("the group is in memory", async || {
+            tables.bytes(Table::Expiries) > group_bytes
+        })
+        .await;
+        clock.ahead_ms.store(ttl_ms + HOUR_MS, Ordering::Relaxed);
+        for n in numbers {
+            assert!(subscriber.reply().await.items()[2].text() == name(n));
+        }
+    }
+    assert_eq!(tables.bytes(Table::Expiries), 0);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subscriptions_and_watched_keys_are_refused_and_released() {
+    let server = Running::start_with(configure).await;
+    for (command, undo, table) in [
+        ("SUBSCRIBE", "UNSUBSCRIBE", Table::Subscriptions),
+        ("PSUBSCRIBE", "RESET", Table::Subscriptions),
+        (
+            "CLIENT TRACKING ON BCAST PREFIX",
+            "CLIENT TRACKING OFF",
+            Table::Subscriptions,
+        ),
+        ("WATCH", "UNWATCH", Table::WatchedKeys),
+        ("WATCH", "QUIT", Table::WatchedKeys),
+    ] {
+        let mut client = connect(&server).await;
+        let mut last = ok();
+        for n in 0..NAMES {
+            last = client.line(&format!("{command} {}", name(n))).await;
+        }
+        assert!(last.error().contains("limits.inflight_bytes"));
+        let modest = connect(&server).await.line(&format!("{command} a")).await;
+        assert!(!matches!(modest, Reply::Error(_)));
+        client.line(undo).await;
+        eventually(undo, async || tables(&server).bytes(table) == 0).await;
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scripts_and_cursors_are_evicted() {
+    let server = Running::start_with(configure).await;
+    let mut client = connect(&server).await;
+    client.line(&format!("MSET {} v z v", name(0))).await;
+    let mut ids = Vec::new();
+    for n in 0..NAMES {
+        let source = format!("return {n} -- {}", name(n));
+        ids.push(client.run(&["SCRIPT", "LOAD", &source]).await.text());
+        let cursor = client.line("SCAN 0 COUNT 1").await.items()[0].text();
+        let page = client.run(&["SCAN", &cursor]).await;
+        assert_eq!(page.items()[1].items()[0].text(), "z");
+    }
+    // A loaded script is also in the store.
+    for (n, id) in (0..).zip(ids) {
+        assert_eq!(client.run(&["EVALSHA", &id, "0"]).await.int(), n);
+    }
+    let tables = tables(&server);
+    assert!(tables.overflows(Table::Scripts) > 0 && tables.overflows(Table::Cursors) > 0);
+    assert!(tables.total_bytes() <= LIMIT_BYTES / 4 * 3);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_search_counts_its_candidates() {
+    let server = Running::start_with(configure).await;
+    let mut client = connect(&server).await;
+    client.line("FT.CREATE i SCHEMA n NUMERIC").await;
+    for n in 0..200 {
+        client.line(&format!("HSET {n:01000} n {n}")).await;
+    }
+    let budget = server.service.store().budget();
+    let other_command = budget.account();
+    other_command.add(LIMIT_BYTES).unwrap();
+    let search = |range| ["FT.SEARCH", "i", range, "LIMIT", "0", "0"];
+    assert!(
+        client
+            .run(&search("@n:[0 199]"))
+            .await
+            .error()
+            .contains("try again later")
+    );
+    assert_eq!(client.run(&search("@n:[0 9]")).await.items()[0].int(), 10);
+    drop(other_command);
+    assert_eq!(
+        client.run(&search("@n:[0 199]")).await.items()[0].int(),
+        200
+    );
+    assert_eq!(budget.used_bytes(), 0);
+    server.stop().await;
+}

@@ -1,0 +1,248 @@
+//! The part of the budget for *tables*: what clients leave in memory between their requests.
+//!
+//! A table has a [`Charge`], and raises it before it grows. If that fails, it evicts or refuses.
+//!
+//! # Invariants
+//!
+//! * All tables together take at most three quarters of the limit.
+//! * A table grows only up to twice what then stays free of their pool. So one that is alone gets most of it, and busy
+//!   ones converge to equal parts, without calling each other.
+//! * Each table can have a small part whatever the others hold.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use firn_api::code::Code;
+
+use crate::error::{Error, Result};
+
+/// A lower limit counts as this one, so that the longest key fits into each table.
+const MIN_LIMIT_BYTES: usize = 16 << 20;
+/// Eighths of the limit that the tables compete for. One more is divided among them.
+const POOL_EIGHTHS: usize = 5;
+/// What a connection may have in a table without counting, so that others cannot keep it from ordinary work.
+const UNCOUNTED_CONNECTION_BYTES: usize = 4 << 10;
+
+/// Something that clients can fill, and that outlives their requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Table {
+    /// The keys that clients have cached.
+    Tracking,
+    /// The deadlines for `expired` notifications.
+    Expiries,
+    /// The sources of scripts.
+    Scripts,
+    /// The heaps of idle Lua interpreters.
+    Interpreters,
+    /// The cursors of `SCAN` and its relatives.
+    Cursors,
+    /// Subscribed channels and patterns, and the prefixes of `BCAST` clients.
+    Subscriptions,
+    /// The keys of `WATCH`.
+    WatchedKeys,
+    /// The entries of `SLOWLOG`.
+    SlowLog,
+    /// Published messages that wait for another node.
+    Relay,
+}
+
+impl Table {
+    /// All tables.
+    pub const ALL: [Self; 9] = [
+        Self::Tracking,
+        Self::Expiries,
+        Self::Scripts,
+        Self::Interpreters,
+        Self::Cursors,
+        Self::Subscriptions,
+        Self::WatchedKeys,
+        Self::SlowLog,
+        Self::Relay,
+    ];
+
+    /// The name in metrics and errors.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Tracking => "tracking",
+            Self::Expiries => "expiries",
+            Self::Scripts => "scripts",
+            Self::Interpreters => "interpreters",
+            Self::Cursors => "cursors",
+            Self::Subscriptions => "subscriptions",
+            Self::WatchedKeys => "watched_keys",
+            Self::SlowLog => "slow_log",
+            Self::Relay => "relay",
+        }
+    }
+
+    fn counted(self, bytes: usize) -> usize {
+        match self {
+            Self::Subscriptions | Self::WatchedKeys => {
+                bytes.saturating_sub(UNCOUNTED_CONNECTION_BYTES)
+            }
+            _ => bytes,
+        }
+    }
+}
+
+/// The memory of all tables of a server.
+#[derive(Debug)]
+pub struct Tables {
+    limit: usize,
+    bytes: [AtomicUsize; Table::ALL.len()],
+    overflows: [AtomicU64; Table::ALL.len()],
+}
+
+impl Tables {
+    pub(super) fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            bytes: Default::default(),
+            overflows: Default::default(),
+        }
+    }
+
+    /// The bytes of one table.
+    pub fn bytes(&self, table: Table) -> usize {
+        self.bytes[table as usize].load(Ordering::Relaxed)
+    }
+
+    /// The bytes of all tables.
+    pub fn total_bytes(&self) -> usize {
+        Table::ALL.into_iter().map(|table| self.bytes(table)).sum()
+    }
+
+    /// How often a table had no room to grow.
+    pub fn overflows(&self, table: Table) -> u64 {
+        self.overflows[table as usize].load(Ordering::Relaxed)
+    }
+
+    fn grow(&self, table: Table, more: usize) -> bool {
+        let eighth = self.limit.max(MIN_LIMIT_BYTES) / 8;
+        // Add first, so that concurrent callers cannot take the same room.
+        let own = self.bytes[table as usize].fetch_add(more, Ordering::Relaxed) + more;
+        let free = (POOL_EIGHTHS * eighth).saturating_sub(self.total_bytes());
+        let fits = own <= eighth / Table::ALL.len() || own / 2 <= free;
+        if !fits {
+            self.shrink(table, more);
+            self.overflows[table as usize].fetch_add(1, Ordering::Relaxed);
+        }
+        fits
+    }
+
+    fn shrink(&self, table: Table, less: usize) {
+        self.bytes[table as usize].fetch_sub(less, Ordering::Relaxed);
+    }
+}
+
+/// The memory of a table, or of a part of it. Dropping it releases the memory.
+#[derive(Debug)]
+pub struct Charge {
+    tables: Arc<Tables>,
+    table: Table,
+    bytes: usize,
+}
+
+impl Charge {
+    pub(super) fn new(tables: Arc<Tables>, table: Table) -> Self {
+        Self {
+            tables,
+            table,
+            bytes: 0,
+        }
+    }
+
+    /// The bytes that are charged.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Changes the charge. Returns `false`, and changes nothing, if it would grow and there is no room.
+    #[must_use]
+    pub fn try_set(&mut self, bytes: usize) -> bool {
+        let old = self.table.counted(self.bytes);
+        let new = self.table.counted(bytes);
+        if new > old && !self.tables.grow(self.table, new - old) {
+            return false;
+        }
+        if new < old {
+            self.tables.shrink(self.table, old - new);
+        }
+        self.bytes = bytes;
+        true
+    }
+
+    /// Like [`Charge::try_set`], for `bytes` more.
+    #[must_use]
+    pub fn try_add(&mut self, bytes: usize) -> bool {
+        self.try_set(self.bytes + bytes)
+    }
+
+    /// Like [`Charge::try_set`], for a table that cannot evict.
+    ///
+    /// # Errors
+    /// There is no room.
+    pub fn set(&mut self, bytes: usize) -> Result<()> {
+        if self.try_set(bytes) {
+            return Ok(());
+        }
+        let limit = self.tables.limit;
+        let name = self.table.name();
+        let detail = format!(
+            "the {name} of all clients have used up their part of limits.inflight_bytes ({limit}): use fewer or \
+             shorter names, or raise the limit"
+        );
+        Err(Error::new(Code::LimitExceeded, detail))
+    }
+
+    /// Lowers the charge by `bytes`.
+    pub fn release(&mut self, bytes: usize) {
+        // Only growth can fail.
+        let _ = self.try_set(self.bytes.saturating_sub(bytes));
+    }
+
+    /// Releases everything.
+    pub fn clear(&mut self) {
+        self.release(self.bytes);
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEP: usize = 1 << 10;
+
+    #[test]
+    fn full_tables_stay_within_the_limit_and_starve_no_other() {
+        let tables = Arc::new(Tables::new(MIN_LIMIT_BYTES));
+        let mut charges = Table::ALL.map(|table| Charge::new(Arc::clone(&tables), table));
+        for charge in &mut charges {
+            while charge.try_add(STEP) {}
+            assert!(charge.bytes() > 200 << 10);
+            assert_eq!(tables.overflows(charge.table), 1);
+        }
+        assert!(charges[0].bytes() > MIN_LIMIT_BYTES * 2 / 5);
+        assert!(tables.total_bytes() <= MIN_LIMIT_BYTES / 4 * 3);
+        for _ in 0..2_000 {
+            for charge in &mut charges {
+                while !charge.try_add(STEP) {
+                    charge.release(STEP);
+                }
+            }
+        }
+        assert!(
+            charges
+                .iter()
+                .all(|charge| charge.bytes() > MIN_LIMIT_BYTES / 16)
+        );
+        drop(charges);
+        assert_eq!(tables.total_bytes(), 0);
+    }
+}
