@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use firn_service::budget::{Charge, Table};
 use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::blocking::BlockedClient;
 use firn_service::redis::error::CommandError;
@@ -19,6 +20,10 @@ use tokio::time::Instant;
 use crate::parse::Args;
 use crate::session::{Session, Wait, command_error};
 use crate::wait::{SessionResult, Stop, WaitResult};
+
+/// The memory of an awaited key besides its bytes, which the command, its request and the queues have copies of.
+const KEY_BYTES: usize = 384;
+const KEY_COPIES: usize = 4;
 
 /// The state of a blocking command, across its requests.
 #[derive(Debug)]
@@ -38,6 +43,7 @@ pub struct Blocked {
     timeout: Duration,
     /// The wait parameters of the current request to the executor.
     pub request: Blocking,
+    _memory: Charge,
 }
 
 /// Why a wait ends before its timeout.
@@ -117,12 +123,18 @@ fn begin(s: &mut Session, row: u16, args: Args<'_>) -> Result<Option<Blocked>, S
         }
         s.out.bytes.truncate(before);
     }
+    let key_bytes = command
+        .key_positions(args)
+        .map(|at| KEY_BYTES + KEY_COPIES * args.get(at).len());
+    let mut memory = s.store().budget().charge(Table::WatchedKeys);
+    memory.set(key_bytes.sum())?;
     // Monitors see the command when it begins, because it may wait for ever.
     if s.shared.monitors.any() {
         s.feed_monitors(command, args, false);
     }
     Ok(Some(Blocked {
         blocked_guard: None,
+        _memory: memory,
         unblock_reason: None,
         writes: command.flags.writes,
         asks_to_wait: !command.name.starts_with("xread") || has_block_option(args),

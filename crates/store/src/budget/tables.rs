@@ -38,7 +38,7 @@ pub enum Table {
     Cursors,
     /// Subscribed channels and patterns, and the prefixes of `BCAST` clients.
     Subscriptions,
-    /// The keys of `WATCH`.
+    /// The keys of `WATCH` and of blocking commands.
     WatchedKeys,
     /// The entries of `SLOWLOG`.
     SlowLog,

@@ -55,3 +55,35 @@ async fn a_follower_disconnects_a_stalled_client_whose_reply_exceeds_the_budget(
     .await;
     assert_eq!(stalled[0].reply().await.text().len(), 13_000_001);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn what_a_script_fetches_from_other_shards_counts_against_the_budget() {
+    let store = Store::split_at_m([1, 1]).await;
+    let node = store.leader(0).await;
+    let mut client = store.resp(node).await;
+    let value = "x".repeat(300_000);
+    for n in 1..=6 {
+        assert_eq!(
+            client.run(&["SET", &format!("z{n}"), &value]).await.text(),
+            "OK"
+        );
+    }
+    let script =
+        "for n = 1, 6 do redis.call('GETRANGE', 'z' .. n, 0, 0) end return redis.call('INCR', 'a')";
+    let eval = ["EVAL", script, "2", "a", "z1"];
+    let own = store.core(node).store();
+    let other_command = own.budget().account();
+    other_command
+        .add(own.limits().inflight_bytes as usize)
+        .unwrap();
+    assert!(
+        client
+            .run(&eval)
+            .await
+            .error()
+            .contains("limits.inflight_bytes")
+    );
+    drop(other_command);
+    assert_eq!(client.run(&eval).await.int(), 1);
+}

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use firn_engine::Durability;
 use firn_io::Env;
+use firn_io::clock::ManualClock;
 use firn_server::config::Config;
 use firn_service::budget::{Table, Tables};
 use firn_testkit::resp::{Reply, Resp, ok};
-use firn_testkit::server::{Running, Skewed};
+use firn_testkit::server::Running;
 use firn_testkit::wait::eventually;
 
 const LIMIT_BYTES: usize = 16 << 20;
@@ -74,9 +75,9 @@ async fn each_tracked_key_is_invalidated_once_although_some_are_evicted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deadlines_that_were_left_out_get_their_events() {
-    const HOUR_MS: i64 = 3_600_000;
+    const HOUR_MS: u64 = 3_600_000;
     const GROUP: usize = 70;
-    let clock = Arc::new(Skewed::default());
+    let clock = Arc::new(ManualClock::new(1_800_000_000_000));
     let env = Env {
         clock: clock.clone(),
         ..Env::os(2)
@@ -101,13 +102,13 @@ async fn deadlines_that_were_left_out_get_their_events() {
     })
     .await;
     for (numbers, ttl_ms) in groups.into_iter().rev() {
-        clock.ahead_ms.store(ttl_ms - HOUR_MS, Ordering::Relaxed);
+        clock.advance(Duration::from_millis(ttl_ms / 2));
         let group_bytes = GROUP * 2 * name(0).len();
         eventually("the group is in memory", async || {
             tables.bytes(Table::Expiries) > group_bytes
         })
         .await;
-        clock.ahead_ms.store(ttl_ms + HOUR_MS, Ordering::Relaxed);
+        clock.advance(Duration::from_millis(ttl_ms));
         for n in numbers {
             assert!(subscriber.reply().await.items()[2].text() == name(n));
         }
@@ -128,19 +129,33 @@ async fn subscriptions_and_watched_keys_are_refused_and_released() {
             Table::Subscriptions,
         ),
         ("WATCH", "UNWATCH", Table::WatchedKeys),
-        ("WATCH", "QUIT", Table::WatchedKeys),
+        ("WATCH", "RESET", Table::WatchedKeys),
     ] {
         let mut client = connect(&server).await;
         let mut last = ok();
         for n in 0..NAMES {
             last = client.line(&format!("{command} {}", name(n))).await;
+            if matches!(last, Reply::Error(_)) {
+                break;
+            }
         }
         assert!(last.error().contains("limits.inflight_bytes"));
         let modest = connect(&server).await.line(&format!("{command} a")).await;
         assert!(!matches!(modest, Reply::Error(_)));
+        drop(client);
+        eventually("the client has left", async || {
+            tables(&server).bytes(table) == 0
+        })
+        .await;
+        let mut client = connect(&server).await;
+        client.line(&format!("{command} {}", name(0))).await;
+        assert!(tables(&server).bytes(table) > 0);
         client.line(undo).await;
         eventually(undo, async || tables(&server).bytes(table) == 0).await;
     }
+    let pop = format!("BLPOP {}1", "k ".repeat(20_000));
+    let refused = connect(&server).await.line(&pop).await;
+    assert!(refused.error().contains("limits.inflight_bytes"));
     server.stop().await;
 }
 

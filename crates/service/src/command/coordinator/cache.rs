@@ -24,8 +24,11 @@ const FIRST_PAGE_SUBKEYS: u64 = 64;
 const MAX_LOOKUP_SUBKEYS: u64 = 256;
 const MAX_SCAN_SUBKEYS: u64 = 16_384;
 const MAX_PAGE_BYTES: u64 = 1 << 20;
-/// The pages of collections are dropped when they exceed this size. They can be fetched again.
+/// The pages of collections are dropped when they exceed their part of the budget, taken within these bounds. They can
+/// be fetched again.
+const MIN_SUBKEY_BYTES: usize = 4 << 20;
 const MAX_SUBKEY_BYTES: usize = 64 << 20;
+const BUDGET_PER_SUBKEY_BYTE: usize = 4;
 /// A read of a longer string copies only the selected bytes.
 const MAX_WHOLE_BYTES: usize = 4 << 10;
 
@@ -157,6 +160,7 @@ pub(super) struct Cache {
     /// By their ID.
     pub(super) collections: BTreeMap<u64, Origin>,
     subkey_bytes: usize,
+    entry_bytes: usize,
     /// The first keys of each scan, and how often they have been fetched.
     scans: BTreeMap<ScanName, (Arc<Page>, u32)>,
     /// The size of the pages in `scans`.
@@ -264,13 +268,26 @@ impl Cache {
                 ..Origin::new(new.shard, ns)
             });
         }
-        known.insert(key, new);
+        let key_bytes = size_of::<(Bytes, Fetched)>() + key.len();
+        let bytes_of = |fetched: &Fetched| {
+            let value = fetched.stored.as_ref().and_then(|it| it.value.as_ref());
+            key_bytes + value.map_or(0, Bytes::len)
+        };
+        self.entry_bytes += bytes_of(&new);
+        self.entry_bytes -= known.insert(key, new).as_ref().map_or(0, bytes_of);
         true
     }
 
-    pub(super) fn add_subkeys(&mut self, id: u64, page: Page) {
+    /// The memory to count against a budget of `budget_bytes`.
+    pub(super) fn counted_bytes(&self, budget_bytes: usize) -> usize {
+        let subkey_bytes = self.subkey_bytes.min(budget_bytes / BUDGET_PER_SUBKEY_BYTE);
+        self.entry_bytes + self.scan_bytes + subkey_bytes
+    }
+
+    pub(super) fn add_subkeys(&mut self, id: u64, page: Page, budget_bytes: usize) {
+        let part_bytes = budget_bytes / BUDGET_PER_SUBKEY_BYTE;
         self.subkey_bytes += page.bytes();
-        if self.subkey_bytes > MAX_SUBKEY_BYTES {
+        if self.subkey_bytes > part_bytes.clamp(MIN_SUBKEY_BYTES, MAX_SUBKEY_BYTES) {
             self.collections
                 .values_mut()
                 .for_each(|origin| origin.pages.clear());

@@ -23,6 +23,7 @@ use firn_shard::rpc::message::Call;
 use firn_shard::scan::range::{ScanReader, ShardedEntries, ShardedScan};
 use firn_store::backend::batch::Batch;
 use firn_store::backend::{Consistency, ScopedNamespace};
+use firn_store::budget::{Account, Usage};
 use firn_store::error::{Error, Result};
 use firn_store::range::RangeIter;
 use firn_store::store::system::subkey_namespace_name;
@@ -40,7 +41,7 @@ const FIRST_SCAN_KEYS: u64 = 256;
 const SCAN_GROWTH: u64 = 16;
 /// A fetch of a scan also ends at this many bytes for each key that it may take.
 const SCAN_BYTES_PER_KEY: u64 = 4 << 10;
-/// The most memory that the scans of one transaction may take.
+/// The most memory that the scans of one transaction may take, unless the budget is smaller.
 const MAX_SCAN_BYTES: usize = 256 << 20;
 /// An attempt remembers this many of the reasons for which it was stopped.
 pub(super) const MAX_STOPS: usize = 256;
@@ -105,6 +106,8 @@ pub(super) enum Stop {
 pub(super) struct Reads {
     pub(super) coordinator: Arc<Coordinator>,
     pub(super) cache: Mutex<Cache>,
+    /// Counts the cache, after each fetch.
+    memory: Account,
     /// The ticket for which keys are reserved, and how long each reservation lasts.
     pub(super) ticket: Option<(Arc<PriorityTicket>, Duration)>,
     /// Whether the attempt's thread may wait for a fetch.
@@ -133,6 +136,7 @@ impl Reads {
         Self {
             coordinator: coordinator.clone(),
             cache: Mutex::default(),
+            memory: coordinator.store.budget().account(),
             ticket,
             may_wait: AtomicBool::new(false),
             wait_left: Mutex::new(Duration::MAX),
@@ -153,6 +157,15 @@ impl Reads {
         let clocks = self.coordinator.agreement.clocks_of(shard).await?;
         let offset_ms = clocks.map_or(0, |clocks| clocks.time_ahead_of(&self.own_clocks));
         Ok(*self.offsets_ms.lock().entry(shard).or_insert(offset_ms))
+    }
+
+    fn budget_bytes(&self) -> usize {
+        usize::try_from(self.coordinator.store.limits().inflight_bytes).unwrap_or(usize::MAX)
+    }
+
+    fn count_memory(&self, cache: &Cache) -> Result<()> {
+        let bytes = cache.counted_bytes(self.budget_bytes());
+        self.memory.set(Usage::WriteSet, bytes)
     }
 
     fn stop(&self, stop: Stop) -> CommandError {
@@ -236,8 +249,9 @@ impl Reads {
                 let chunk = chunk.ok_or_else(Error::conflict)?;
                 let is_complete = !call.demand.after(&chunk).is_met();
                 let page = Page::new(call.span, chunk, call.reverse, is_complete)?;
-                self.cache.lock().add_subkeys(id, page);
-                Ok(())
+                let mut cache = self.cache.lock();
+                cache.add_subkeys(id, page, self.budget_bytes());
+                self.count_memory(&cache)
             }
             Need::Keys(scan) => Box::pin(self.fetch_keys(&scan)).await,
             Need::Count(ns) => {
@@ -376,6 +390,7 @@ impl Reads {
                     return Err(Error::conflict());
                 }
             }
+            self.count_memory(&cache)?;
         }
         Ok(())
     }
@@ -391,9 +406,10 @@ impl Reads {
             };
             (fetches, cache.scan_bytes)
         };
-        if used_bytes >= MAX_SCAN_BYTES {
+        let max_scan_bytes = self.budget_bytes().min(MAX_SCAN_BYTES);
+        if used_bytes >= max_scan_bytes {
             let detail = format!(
-                "a transaction or script over shards scans at most {MAX_SCAN_BYTES} bytes of keys and values; nothing \
+                "a transaction or script over shards scans at most {max_scan_bytes} bytes of keys and values; nothing \
                  was written. Scan outside of it, and pass the keys in batches"
             );
             return Err(Error::new(Code::LimitExceeded, detail));
@@ -402,7 +418,7 @@ impl Reads {
         let limit = FIRST_SCAN_KEYS.saturating_mul(SCAN_GROWTH.saturating_pow(fetches));
         let max_bytes = limit
             .saturating_mul(SCAN_BYTES_PER_KEY)
-            .min(MAX_SCAN_BYTES as u64);
+            .min(max_scan_bytes as u64);
         let reverse = scan.reverse;
         let keys_only = scan.keys_only;
         let request = ShardedScan {
@@ -447,8 +463,9 @@ impl Reads {
             Page::new(span, all, reverse, is_complete)
         });
         let page = page.await?;
-        self.cache.lock().add_scan(scan, page, fetches + 1);
-        Ok(())
+        let mut cache = self.cache.lock();
+        cache.add_scan(scan, page, fetches + 1);
+        self.count_memory(&cache)
     }
 
     async fn send_chunk(
