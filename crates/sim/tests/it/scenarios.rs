@@ -337,7 +337,9 @@ fn s12_s13_crash_at_every_io() {
                 let node = cluster.node(leader);
                 tokio::spawn(async move { node.snapshot().await });
             }
-            sleep(Duration::from_millis(60)).await;
+            // After a long absence, the leader's backoff must end before the snapshot is sent.
+            let run_ms = if round % 10 == 0 { 700 } else { 60 };
+            sleep(Duration::from_millis(run_ms)).await;
             cluster.kill(victim, Some(modes[round as usize % 3]));
             cluster.verify(victim).unwrap();
             if round % 10 == 9 {
