@@ -175,6 +175,7 @@ fn long_command(args: &str) -> Command {
 /// Gives tests their full size, proptest's better generator, and time.
 pub(crate) fn set_variables(command: &mut Command) {
     command.env("FULL_SIZE_TESTS", "1");
+    command.env("FIRN_RECLAIM_SEEDS", "60");
     command.env(RELEASE_STRIP, "false");
     command.env("PROPTEST_RNG_ALGORITHM", "cc");
     if env::var_os("TEST_TIMEOUT_SECS").is_none() {
