@@ -299,7 +299,7 @@ fn dist_fully_optimizes_what_release_does_not() {
         let (_, rest) = manifest.split_once(&heading).unwrap();
         let mut levels = BTreeMap::new();
         for line in rest.lines().take_while(|line| !line.starts_with('[')) {
-            if !line.is_empty() && !line.starts_with('#') {
+            if !line.is_empty() && !line.starts_with('#') && !line.contains(".strip = ") {
                 let (package, level) = line.split_once(".opt-level = ").expect(line);
                 levels.insert(package, level);
             }
