@@ -9,6 +9,9 @@ use crate::{
     RELEASE_STRIP, Result, cargo_command, ci, fuzz, redis, run, stdout, take_flag, target,
 };
 
+/// [`RELEASE_STRIP`] does not reach this package, which has a setting of its own.
+const KEEP_SYMBOLS_OF_FIRN: &str = "profile.release.package.firn.strip=false";
+
 /// Time limit of a long run in seconds, unless `TEST_TIMEOUT_SECS` sets another. See `.cargo/config.toml`.
 const TIMEOUT_SECS: &str = "86400";
 
@@ -138,7 +141,9 @@ impl LongTest {
     pub(crate) fn run(&self, args: &[&str]) -> Result {
         let (release, args) = take_flag(args, "--release");
         let mut command = long_command(&format!("test {}", self.binaries));
-        command.args(release.then_some("--release"));
+        if release {
+            command.args(["--release", "--config", KEEP_SYMBOLS_OF_FIRN]);
+        }
         command
             .args(["--", "--nocapture"])
             .args(self.filter.split(' '));
