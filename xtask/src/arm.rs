@@ -17,6 +17,8 @@ const TESTS: [&str; 3] = [
     "durability::kill::",
     "cluster::emulated::",
 ];
+/// Lengthens the load before each kill. Otherwise the emulated server would acknowledge hardly any write.
+const KILL_SLOWDOWN: &str = "30";
 
 pub(crate) fn test(args: &[&str]) -> Result {
     let given = match *args {
@@ -29,7 +31,8 @@ pub(crate) fn test(args: &[&str]) -> Result {
     let binary = given.map_or_else(build, Ok)?;
     let mut test = cargo_command("test --test command -- --include-ignored --test-threads 1");
     test.env("TESTED_BINARY", write_launcher(&binary)?);
-    run("tests under qemu", test.args(TESTS))
+    test.env("FIRN_KILL_SLOWDOWN", KILL_SLOWDOWN);
+    run("tests under qemu", test.arg("--show-output").args(TESTS))
 }
 
 fn build() -> Result<PathBuf> {

@@ -460,7 +460,8 @@ impl KillTest {
         created.map_err(|e| format!("the namespace: {e}"))?;
 
         let killed = AtomicBool::new(false);
-        let longest = Duration::from_millis(self.random.between(20, 900));
+        let slowdown = setting("FIRN_KILL_SLOWDOWN", 1);
+        let longest = Duration::from_millis(self.random.between(20, 900) * slowdown);
         let load_time = Duration::from_micros(self.random.below(longest.as_micros() as u64));
         let is_graceful = self.random.one_in(10);
         let mut admin_rng = Rng::new(self.random.next_u64());
