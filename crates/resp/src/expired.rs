@@ -59,6 +59,8 @@ struct Expiries {
     memory: Charge,
     /// The first deadline that was left out since the last scan began, in Unix milliseconds.
     left_out_ms: Option<u64>,
+    /// Whether such a deadline has passed before it was fetched, and that is not reported yet.
+    has_missed_keys: bool,
     /// The keys that have expired and are not reported yet.
     expired: Vec<Key>,
     /// On a single server, whose changefeed has no times.
@@ -81,6 +83,7 @@ impl Expiries {
             at: BTreeMap::new(),
             memory: budget.charge(Table::Expiries),
             left_out_ms: None,
+            has_missed_keys: false,
             expired: Vec::new(),
             write_times: None,
             due_ms: 0,
@@ -219,6 +222,8 @@ struct Rescan {
     rests_until: Instant,
     /// When the last scan began, in Unix milliseconds.
     began_ms: u64,
+    /// The first deadline that it fetches.
+    first_due_ms: u64,
 }
 
 impl Rescan {
@@ -228,6 +233,7 @@ impl Rescan {
             spent: Duration::ZERO,
             rests_until: Instant::now(),
             began_ms: now_ms,
+            first_due_ms: u64::MAX,
         }
     }
 
@@ -239,7 +245,10 @@ impl Rescan {
         }
         let now_ms = service.store().time_ms();
         let is_halfway = |at_ms: &mut u64| now_ms >= self.began_ms.midpoint(*at_ms);
-        if self.position.is_none() && expiries.left_out_ms.take_if(is_halfway).is_some() {
+        if self.position.is_none()
+            && let Some(due_ms) = expiries.left_out_ms.take_if(is_halfway)
+        {
+            self.first_due_ms = due_ms;
             self.position = Some(Key::default());
             self.began_ms = now_ms;
         }
@@ -249,6 +258,7 @@ impl Rescan {
         let added = add_page(service, expiries, from).await;
         self.spent += began.elapsed();
         if !matches!(added, Ok(Some(_))) {
+            expiries.has_missed_keys |= self.first_due_ms <= service.store().time_ms();
             let rest = std::mem::take(&mut self.spent) * REST_FACTOR;
             self.rests_until = Instant::now() + rest.max(MIN_REST);
         }
@@ -331,6 +341,15 @@ async fn add_page(service: &Service, all: &mut Expiries, from: Key) -> Result<Op
 
 /// Tells this server's clients about the keys that have expired. Every other node finds that out by itself.
 fn report(shared: &Shared, expiries: &mut Expiries) {
+    if std::mem::take(&mut expiries.has_missed_keys) {
+        tracing::warn!(
+            "more keys have expired together than fit in memory, so some `expired` events may be lost: raise \
+             limits.inflight_bytes"
+        );
+        if shared.trackers.has_prefixes() {
+            shared.trackers.invalidate_all(None);
+        }
+    }
     for key in expiries.expired.drain(..) {
         shared.trackers.expired(&key);
         let event = Event {

@@ -479,7 +479,7 @@ impl Trackers {
 
     /// Invalidates every client's whole cache. If `version` is set, the changefeed restarts there. Returns the
     /// receivers.
-    pub(super) fn invalidate_all(&self, version: Option<u64>) -> Vec<Arc<Client>> {
+    pub(crate) fn invalidate_all(&self, version: Option<u64>) -> Vec<Arc<Client>> {
         let state = &mut *self.state.lock();
         state.forget_keys();
         if version.is_some() {

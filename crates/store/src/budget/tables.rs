@@ -4,10 +4,11 @@
 //!
 //! # Invariants
 //!
-//! * All tables together take at most three quarters of the limit.
+//! * All tables together take about three quarters of the limit at most.
 //! * A table grows only up to twice what then stays free of their pool. So one that is alone gets most of it, and busy
 //!   ones converge to equal parts, without calling each other.
-//! * Each table can have a small part whatever the others hold.
+//! * Each table can have a part whatever the others hold. A cache shrinks only when it inserts, so a table that
+//!   refuses has a larger part.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -18,8 +19,13 @@ use crate::error::{Error, Result};
 
 /// A lower limit counts as this one, so that the longest key fits into each table.
 const MIN_LIMIT_BYTES: usize = 16 << 20;
-/// Eighths of the limit that the tables compete for. One more is divided among them.
+/// Eighths of the limit that the tables compete for.
 const POOL_EIGHTHS: usize = 5;
+/// Sixteenths of the limit that the tables which evict get of that pool.
+const EVICTING_SIXTEENTHS: usize = 7;
+/// The part of the limit that a table can always have.
+const EVICTING_RESERVE_DIVISOR: usize = 112;
+const REFUSING_RESERVE_DIVISOR: usize = 8;
 /// What a connection may have in a table without counting, so that others cannot keep it from ordinary work.
 const UNCOUNTED_CONNECTION_BYTES: usize = 4 << 10;
 
@@ -75,12 +81,16 @@ impl Table {
         }
     }
 
+    /// Whether a command fails if the table is full.
+    fn refuses(self) -> bool {
+        matches!(self, Self::Subscriptions | Self::WatchedKeys)
+    }
+
     fn counted(self, bytes: usize) -> usize {
-        match self {
-            Self::Subscriptions | Self::WatchedKeys => {
-                bytes.saturating_sub(UNCOUNTED_CONNECTION_BYTES)
-            }
-            _ => bytes,
+        if self.refuses() {
+            bytes.saturating_sub(UNCOUNTED_CONNECTION_BYTES)
+        } else {
+            bytes
         }
     }
 }
@@ -118,11 +128,19 @@ impl Tables {
     }
 
     fn grow(&self, table: Table, more: usize) -> bool {
-        let eighth = self.limit.max(MIN_LIMIT_BYTES) / 8;
+        let limit = self.limit.max(MIN_LIMIT_BYTES);
         // Add first, so that concurrent callers cannot take the same room.
         let own = self.bytes[table as usize].fetch_add(more, Ordering::Relaxed) + more;
-        let free = (POOL_EIGHTHS * eighth).saturating_sub(self.total_bytes());
-        let fits = own <= eighth / Table::ALL.len() || own / 2 <= free;
+        let free = (limit / 8 * POOL_EIGHTHS).saturating_sub(self.total_bytes());
+        let fits_pool = own / 2 <= free;
+        let fits = if table.refuses() {
+            own <= limit / REFUSING_RESERVE_DIVISOR || fits_pool
+        } else {
+            let evicting = Table::ALL.into_iter().filter(|table| !table.refuses());
+            let evicting_bytes: usize = evicting.map(|table| self.bytes(table)).sum();
+            own <= limit / EVICTING_RESERVE_DIVISOR
+                || fits_pool && evicting_bytes <= limit / 16 * EVICTING_SIXTEENTHS
+        };
         if !fits {
             self.shrink(table, more);
             self.overflows[table as usize].fetch_add(1, Ordering::Relaxed);
@@ -225,7 +243,13 @@ mod tests {
         let mut charges = Table::ALL.map(|table| Charge::new(Arc::clone(&tables), table));
         for charge in &mut charges {
             while charge.try_add(STEP) {}
-            assert!(charge.bytes() > 200 << 10);
+            // A cache holds two copies of the longest key.
+            let least = if charge.table.refuses() {
+                MIN_LIMIT_BYTES / 8
+            } else {
+                130 << 10
+            };
+            assert!(charge.bytes() >= least);
             assert_eq!(tables.overflows(charge.table), 1);
         }
         assert!(charges[0].bytes() > MIN_LIMIT_BYTES * 2 / 5);
@@ -240,7 +264,7 @@ mod tests {
         assert!(
             charges
                 .iter()
-                .all(|charge| charge.bytes() > MIN_LIMIT_BYTES / 16)
+                .all(|charge| charge.bytes() > MIN_LIMIT_BYTES / 24)
         );
         drop(charges);
         assert_eq!(tables.total_bytes(), 0);

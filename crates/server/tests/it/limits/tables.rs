@@ -118,6 +118,33 @@ async fn deadlines_that_were_left_out_get_their_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_cache_is_emptied_if_a_key_expires_while_its_deadline_is_left_out() {
+    let clock = Arc::new(ManualClock::new(1_800_000_000_000));
+    let env = Env {
+        clock: clock.clone(),
+        ..Env::os(2)
+    };
+    let server = Running::start_with_env(env, tempfile::tempdir().unwrap(), configure).await;
+    let mut client = connect(&server).await;
+    for n in 0..NAMES {
+        client.line(&format!("SET {} v EX 100", name(n))).await;
+    }
+    let track = format!("CLIENT TRACKING ON BCAST PREFIX {:04}", NAMES - 1);
+    client.pipeline(&["HELLO 3", &track]).await;
+    eventually("the table is full", async || {
+        tables(&server).overflows(Table::Expiries) > 0
+    })
+    .await;
+    clock.advance(Duration::from_secs(101));
+    let is_flush = |reply| matches!(reply, Reply::Push(push) if push[1] == Reply::Null);
+    eventually("all keys are invalidated", async || {
+        is_flush(client.reply().await)
+    })
+    .await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn subscriptions_and_watched_keys_are_refused_and_released() {
     let server = Running::start_with(configure).await;
     for (command, undo, table) in [
