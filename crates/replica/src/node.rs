@@ -392,7 +392,8 @@ impl Node {
 
     /// Like [`time_ms`](Self::time_ms), but `None` until the node has learned the cluster's time after its start.
     pub fn known_time_ms(&self) -> Option<u64> {
-        self.inner.time.now_ms().map(|_| self.time_ms())
+        let now_ms = self.inner.time.now_ms()?;
+        Some(now_ms.max(self.inner.machine.time_ms()))
     }
 
     /// Blocks until this node's whole log is durable.

@@ -113,6 +113,12 @@ impl Redis {
             job.result_row = Some(ResultRow::new(self, slot).await?);
         }
         let mut max_wait = origin.max_wait;
+        if self.store.lacks_time() && request.writes() && !origin.only_resolves {
+            if !self.wait_for_time(ReadTime::UNKNOWN, job.start_by).await? {
+                return Ok(None);
+            }
+            max_wait = self.time_left(job.start_by);
+        }
         loop {
             let watched = request.watched.iter().map(|watched| &watched.key[..]);
             let executor = self.store.executor();
@@ -143,21 +149,24 @@ impl Redis {
                 return job.into_answer(receipt, None).await;
             };
             job.permit = None;
-            let time_left = || {
-                job.start_by
-                    .map(|at| at.saturating_sub(self.store.clock().monotonic()))
-            };
-            match self
-                .store
-                .wait_for_expiry(time, time_left().unwrap_or(MAX_EXPIRY_WAIT))
-                .await
-            {
-                // The sender tries again.
-                Err(_) if time_left() == Some(Duration::ZERO) => return Ok(None),
-                waited => waited?,
+            if !self.wait_for_time(time, job.start_by).await? {
+                return Ok(None);
             }
-            max_wait = time_left();
+            max_wait = self.time_left(job.start_by);
             job.read_time = Some(ReadTime::EXEMPT);
+        }
+    }
+
+    fn time_left(&self, start_by: Option<Duration>) -> Option<Duration> {
+        start_by.map(|at| at.saturating_sub(self.store.clock().monotonic()))
+    }
+
+    /// Waits until the log has reached `time`. Returns `false` if `start_by` comes first: the sender tries again.
+    async fn wait_for_time(&self, time: ReadTime, start_by: Option<Duration>) -> Result<bool> {
+        let limit = self.time_left(start_by).unwrap_or(MAX_EXPIRY_WAIT);
+        match self.store.wait_for_expiry(time, limit).await {
+            Err(_) if self.time_left(start_by) == Some(Duration::ZERO) => Ok(false),
+            waited => waited.map(|()| true),
         }
     }
 

@@ -329,7 +329,11 @@ pub(crate) fn sections(s: &Session, is_wanted: impl Fn(&str) -> bool) -> String 
 
 pub(crate) fn time(s: &mut Session, _: Args<'_>) -> CommandResult {
     let of_transaction = s.multi.time_micros.filter(|_| s.multi.is_in_exec);
-    let micros = of_transaction.unwrap_or_else(|| s.redis().unique_time_micros());
+    let micros = match of_transaction {
+        Some(micros) => micros,
+        None if s.store().lacks_time() => s.store().clock().unix_micros(),
+        None => s.redis().unique_time_micros(),
+    };
     s.multi.time_micros = Some(micros);
     s.out.time(micros);
     Ok(())

@@ -129,6 +129,13 @@ impl Store {
         })
     }
 
+    /// Whether [`Store::time_ms`] is only that of the last log entry, as after a start. That may be days ago, so a
+    /// command that computes a deadline must first [wait](Store::wait_for_expiry) for [`ReadTime::UNKNOWN`].
+    #[inline]
+    pub fn lacks_time(&self) -> bool {
+        self.is_node() && self.known_time_ms().is_none()
+    }
+
     async fn reach(&self, time: ReadTime) -> Result<()> {
         let backend = &self.backend;
         let mut target_ms = time.0;

@@ -25,6 +25,7 @@ use firn_shard::routing::owners::Retry;
 use firn_shard::routing::part::reader;
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result, unacknowledged};
+use firn_store::store::overdue::{MAX_EXPIRY_WAIT, ReadTime};
 use firn_store::store::write::Versions;
 use firn_store::txn::executor::is_caused_by_content;
 use futures_util::future::{OptionFuture, try_join};
@@ -179,6 +180,11 @@ impl Coordinator {
         unblock: &Unblock,
         mut history: History<'_>,
     ) -> Result<Answers> {
+        if self.store.lacks_time() && group.members.iter().any(|member| member.request.writes()) {
+            self.store
+                .wait_for_expiry(ReadTime::UNKNOWN, MAX_EXPIRY_WAIT)
+                .await?;
+        }
         let mut ticket = None;
         let mut retry = None;
         let mut deadline = self.store.clock().monotonic() + self.members.request_timeout();
