@@ -69,6 +69,7 @@ impl RequestHandler {
         let slow = self.slow_request;
         let client = activity.client();
         let running = Request::begin(core, metrics, activity, "http", slow, parts.uri.clone());
+        let target = Target::parse(parts.uri.path());
         let (admitted, bucket) = rate::admit(&self.service, parts.uri.path(), &client);
         let store = self.core.shards().router.store_name();
         let mut is_misrouted = false;
@@ -76,17 +77,21 @@ impl RequestHandler {
         let answer = match admitted {
             Ok(()) => {
                 let is_misrouted = store.is_some().then_some(&mut is_misrouted);
-                self.authorize_and_dispatch(&parts, &mut body, &running, &client, is_misrouted)
-                    .await
+                self.authorize_and_dispatch(
+                    &parts,
+                    target,
+                    &mut body,
+                    &running,
+                    &client,
+                    is_misrouted,
+                )
+                .await
             }
             Err(refused) => Err(refused),
         };
         let answer = answer.and_then(|mut reply| {
             // A command's reply may hold the only copy of data that it removed, so it must not be rejected for memory.
-            let is_command = matches!(
-                Target::parse(parts.uri.path()),
-                Some(Target::Command { .. })
-            );
+            let is_command = matches!(target, Some(Target::Command { .. }));
             // hyper omits the body of a HEAD reply.
             if parts.method != Method::HEAD && !is_command {
                 reply.body_mut().reserve(&self.service)?;
@@ -104,7 +109,7 @@ impl RequestHandler {
                     }
                     _ => problem::reply(&error, path),
                 };
-                if let (Code::MethodNotAllowed, Some(target)) = (error.code, Target::parse(path)) {
+                if let (Code::MethodNotAllowed, Some(target)) = (error.code, target) {
                     reply = allow(reply, target.methods());
                 }
                 (reply, error.code.name())
@@ -139,12 +144,12 @@ impl RequestHandler {
     async fn authorize_and_dispatch(
         &self,
         parts: &Parts,
+        target: Option<Target<'_>>,
         body: &mut Upload,
         running: &Request,
         client: &Client,
         is_misrouted: Option<&mut bool>,
     ) -> Result<Reply> {
-        let target = Target::parse(parts.uri.path());
         if parts.method == Method::OPTIONS {
             let methods = target.and_then(|target| names_of(target.methods()));
             if let Some(headers) = self.allowed_origins.preflight(parts, methods) {
@@ -163,7 +168,7 @@ impl RequestHandler {
             _ => false,
         };
         if is_open {
-            return self.dispatch(parts, body, running).await;
+            return self.dispatch(parts, target, body, running).await;
         }
         let identified = self.identify(&parts.headers, client).await?;
         running.authenticated();
@@ -174,15 +179,21 @@ impl RequestHandler {
         if let Some(is_misrouted) = is_misrouted {
             *is_misrouted = routing::is_misrouted(&handler.service, &parts.headers);
         }
-        handler.dispatch(parts, body, running).await
+        handler.dispatch(parts, target, body, running).await
     }
 
-    async fn dispatch(&self, parts: &Parts, body: &mut Upload, running: &Request) -> Result<Reply> {
+    async fn dispatch(
+        &self,
+        parts: &Parts,
+        target: Option<Target<'_>>,
+        body: &mut Upload,
+        running: &Request,
+    ) -> Result<Reply> {
         coding::check(parts)?;
         self.check_origin(parts)?;
         coding::check_content(parts)?;
         let path = parts.uri.path();
-        let Some(target) = Target::parse(path) else {
+        let Some(target) = target else {
             return Err(not_found(path));
         };
         let is_monitoring_route =

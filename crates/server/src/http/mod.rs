@@ -48,7 +48,7 @@ use firn_service::error::{Error, Result};
 use firn_service::{Caller, Core, Service, durability_name};
 use http::header::{CONTENT_TYPE, EXPECT};
 use http::request::Parts;
-use http::{HeaderValue, Response, StatusCode, Version};
+use http::{HeaderName, HeaderValue, Response, StatusCode, Version};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -294,10 +294,12 @@ pub(crate) fn text_page(status: StatusCode, page: String) -> Reply {
 
 /// Adds the headers that report a write's version and durability.
 pub(crate) fn written(mut reply: Reply, version: u64, durability: Durability) -> Reply {
+    const VERSION: HeaderName = HeaderName::from_static(KV_VERSION);
+    const DURABILITY: HeaderName = HeaderName::from_static(KV_DURABILITY);
     let headers = reply.headers_mut();
-    headers.insert(KV_VERSION, HeaderValue::from(version));
+    headers.insert(VERSION, HeaderValue::from(version));
     headers.insert(
-        KV_DURABILITY,
+        DURABILITY,
         HeaderValue::from_static(durability_name(durability)),
     );
     reply
