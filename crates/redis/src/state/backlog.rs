@@ -1,6 +1,6 @@
 //! How far the [reclaimer](crate::reclaim) is behind, and the brake that keeps writers from outrunning it.
 //!
-//! While the brake is on, each new row in a queue is a debt of [`DEBT_PER_ROW`] rows, which the reclaimer pays by
+//! While the brake is on, each new row in a queue is a debt of `DEBT_PER_ROW` rows, which the reclaimer pays by
 //! removing as many. Commands that write wait while there is a debt. So the backlog shrinks, and nobody waits unless
 //! someone adds to it.
 
