@@ -187,7 +187,9 @@ async fn the_standbys_of_shards_serve_clients_but_cannot_take_over() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: cargo xtask test"]
 async fn a_restarted_voter_reports_the_lag_of_a_standby_that_is_down() {
-    let mut store = start(1, |_, _| {}).await;
+    // A member counts as dead after several election timeouts.
+    let timeout = Duration::from_millis(500);
+    let mut store = start(1, |_, config| config.election_timeout = timeout).await;
     let identity = store.node(STANDBY).identity();
     let fact = format!("standby/{}/{}", identity.cluster, identity.node);
     eventually("the cluster knows its standby", async || {
