@@ -36,6 +36,7 @@ mod audit;
 mod changes;
 mod findings;
 mod records;
+mod remote_writes;
 mod run;
 mod schedule;
 mod subkeys;

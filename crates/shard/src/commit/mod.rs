@@ -23,6 +23,7 @@ pub mod write;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use firn_redis::Redis;
 use firn_replica::shard::TxnId;
 use firn_store::Store;
 use firn_store::dedup::Slots;
@@ -38,6 +39,7 @@ use crate::stats::Stats;
 #[derive(Debug)]
 pub struct Committer {
     store: Arc<Store>,
+    redis: Arc<Redis>,
     stats: Arc<Stats>,
     members: Arc<Members>,
     rpc: Arc<Rpc>,
@@ -51,8 +53,9 @@ pub struct Committer {
 }
 
 impl Committer {
-    pub(crate) fn new(rpc: &Arc<Rpc>, router: &Arc<Router>) -> Arc<Self> {
+    pub(crate) fn new(redis: &Arc<Redis>, rpc: &Arc<Rpc>, router: &Arc<Router>) -> Arc<Self> {
         Arc::new(Self {
+            redis: Arc::clone(redis),
             store: Arc::clone(&rpc.store),
             stats: Arc::clone(&rpc.stats),
             members: Arc::clone(&rpc.members),

@@ -64,6 +64,10 @@ impl Proposal for StepCall {
             return committer.propose_write(write_of(&mut batch)).await;
         }
         let deadline = committer.members.receiver_deadline();
+        committer
+            .redis
+            .wait_for_reclaimer(&self.part.put_subkeys())
+            .await;
         loop {
             let blocker = committer.blocker_of(&mut batch)?;
             let meets_move = matches!(blocker, Some(Blocker::Frozen(_) | Blocker::WrongShard));

@@ -76,6 +76,10 @@ impl Proposal for WriteCall {
         let mut batch = Some(committer.router.batch_of(&self.part).await?);
         let deadline = committer.members.receiver_deadline();
         committer
+            .redis
+            .wait_for_reclaimer(&self.part.put_subkeys())
+            .await;
+        committer
             .write_owned(&mut batch, deadline, is_leader_only, id)
             .await
     }

@@ -91,6 +91,20 @@ wire_struct!(Part {
 });
 
 impl Part {
+    /// The subkeys that get a value.
+    pub(crate) fn put_subkeys(&self) -> Vec<&[u8]> {
+        let mut subkeys = Vec::new();
+        for operation in &self.operations {
+            let namespace = self.namespaces.get(operation.namespace as usize);
+            if namespace.is_some_and(|name| name.starts_with(SUBKEYS_OF))
+                && operation.kind() != Some(Kind::Delete)
+            {
+                subkeys.push(&operation.key[..]);
+            }
+        }
+        subkeys
+    }
+
     fn index_of(&mut self, namespace: &str) -> u32 {
         let known = self.namespaces.iter().rposition(|name| name == namespace);
         known.unwrap_or_else(|| {

@@ -100,7 +100,7 @@ impl Shards {
         let rpc = Rpc::new(&store, &stats, &members);
         let router = Router::new(&rpc);
         let agreement = Agreement::new(&rpc, &router);
-        let committer = Committer::new(&rpc, &router);
+        let committer = Committer::new(&redis, &rpc, &router);
         let scanner = Scanner::new(&redis, &rpc, &router, &committer);
         let catalog = Catalog::new(&rpc, &agreement, &committer);
         let mover = Mover::new(&rpc, &router, &agreement, &committer, &catalog);

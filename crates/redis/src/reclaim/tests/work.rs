@@ -187,8 +187,14 @@ async fn writers_wait_only_while_they_outrun_a_backlog() {
     assert!(backlog.has_debt());
     assert_eq!(store.run("HLEN many").await, ":1500");
     assert_eq!(backlog.delayed_requests(), 0);
+    // So it is for the part of a transaction that another shard has sent.
+    redis.wait_for_reclaimer(&[b"a field"]).await;
+    assert_eq!(backlog.delayed_requests(), 0);
+    let (queued, _) = crate::storage::ttl_index::row(b"key", b"field", 1);
+    redis.wait_for_reclaimer(&[&queued]).await;
+    assert_eq!(backlog.delayed_requests(), 1);
     let (reply, _) = tokio::join!(biased; crate::testing::run(&redis, "DEL many"), store.drain());
-    assert_eq!((&*reply, backlog.delayed_requests()), (":1", 1));
+    assert_eq!((&*reply, backlog.delayed_requests()), (":1", 2));
     assert!(!backlog.has_debt() && backlog.age(redis.store.time_ms()).is_zero());
     // The rows of the deleted fields go long before they are due.
     store.settle().await;
