@@ -197,6 +197,8 @@ pub enum Request {
         from: NodeId,
         /// The sender's term at a moment after its reads had arrived.
         term: u64,
+        /// Whether nothing that expires is read, so that keys need not expire first.
+        is_probe: bool,
     },
     /// Forwards client writes to the leader.
     Propose(Vec<Write>),
@@ -588,10 +590,15 @@ impl Request {
                 out
             }
             Self::ReadIndex => begin(5),
-            Self::VouchedReadIndex { from, term } => {
+            Self::VouchedReadIndex {
+                from,
+                term,
+                is_probe,
+            } => {
                 let mut out = begin(KIND_VOUCHED_READ_INDEX);
                 put_varint_u64(&mut out, *from);
                 put_varint_u64(&mut out, *term);
+                out.push(u8::from(*is_probe));
                 out
             }
             Self::Ping => begin(KIND_PING),
@@ -705,6 +712,7 @@ impl Request {
                 Some(Self::VouchedReadIndex {
                     from: r.varint_u64()?,
                     term: r.varint_u64()?,
+                    is_probe: r.u8().filter(|flag| *flag <= 1)? == 1,
                 })
             }),
             6 => {
@@ -1111,7 +1119,13 @@ mod tests {
             (any_vote(), any::<u64>(), of(any_log_id()))
                 .prop_map(|(from, to, last)| Request::Transfer(TransferRequest { from, to, last })),
             Just(Request::ReadIndex),
-            any::<(u64, u64)>().prop_map(|(from, term)| Request::VouchedReadIndex { from, term }),
+            any::<(u64, u64, bool)>().prop_map(|(from, term, is_probe)| {
+                Request::VouchedReadIndex {
+                    from,
+                    term,
+                    is_probe,
+                }
+            }),
             vec(any_write(), 0..4).prop_map(Request::Propose),
             (any_vote(), meta, vec(file, 0..4))
                 .prop_map(|(vote, meta, files)| Request::SnapshotOffer { vote, meta, files }),
@@ -1292,8 +1306,15 @@ mod tests {
         let request = Bytes::from(Request::AddressUpdate(200, member).encode());
         assert_eq!(request, &b"\x01\x0b\0\0\0\0\xc8\x01\x03a:1\x03a:2\0"[..]);
         assert_eq!(Request::claimed_sender(&request), Some(200));
-        let request = Bytes::from(Request::VouchedReadIndex { from: 200, term: 7 }.encode());
-        assert_eq!(request, &b"\x01\x18\0\0\0\0\xc8\x01\x07"[..]);
+        let request = Bytes::from(
+            Request::VouchedReadIndex {
+                from: 200,
+                term: 7,
+                is_probe: true,
+            }
+            .encode(),
+        );
+        assert_eq!(request, &b"\x01\x18\0\0\0\0\xc8\x01\x07\x01"[..]);
         assert_eq!(Request::claimed_sender(&request), Some(200));
         assert_eq!(
             Request::claimed_sender(&Request::ReadIndex.encode().into()),

@@ -245,6 +245,8 @@ struct Inner {
     time_term: AtomicU64,
     /// Whether this node has proposed a value with a TTL. Cluster time must not jump after that.
     has_ttls: AtomicBool,
+    /// See [`Node::probe_reads`].
+    fresh_probes_left: AtomicU64,
     /// The earliest time that an entry of this leader can have, in Unix milliseconds.
     first_entry_time_ms: AtomicU64,
     expiry_holds: Arc<firn_engine::ExpiryHolds>,
@@ -740,6 +742,7 @@ impl Replicator for Node {
     fn read_barrier(&self, level: ReadLevel) -> BoxFuture<'_, Result<ReadPoint>> {
         Box::pin(async move {
             if level == ReadLevel::Stale {
+                self.record_stale_read();
                 return Ok(ReadPoint {
                     db: self.db(),
                     index: None,

@@ -24,6 +24,8 @@ pub enum ReadLevel {
     Lease,
     /// Reads local state, which may lack recent writes.
     Stale,
+    /// Linearizable for data that never expires. Periodic tasks use it, so that they do not keep an idle cluster writing.
+    Metadata,
 }
 
 /// The result of a read barrier: a database that is recent enough for the requested level.

@@ -24,7 +24,7 @@ use crate::planted::{self, Bug};
 use crate::raft::config::{Types, log_id, vote};
 use crate::raft::errors::{read_error, refusal, refused};
 use crate::raft::rt::LocalInstant;
-use crate::replicator::ReadLevel;
+use crate::replicator::{ReadLevel, Replicator};
 use crate::transport::{Class, Peer};
 use crate::types::NodeId;
 
@@ -33,8 +33,13 @@ const REQUESTS_IN_FLIGHT: u32 = 8;
 /// The least time for which reads gather behind an unanswered request, so that they share the next one.
 const MIN_REQUEST_DISTANCE: Duration = Duration::from_millis(1);
 
+/// So many probes after a stale read make keys expire, which takes a server five minutes.
+const FRESH_PROBES: u64 = 600;
+
 pub(super) struct PendingRead {
     pub(super) is_forwarded: bool,
+    /// Nothing that expires will be read.
+    is_probe: bool,
     pub(super) answer: oneshot::Sender<Result<u64>>,
 }
 
@@ -45,30 +50,58 @@ impl Node {
     /// # Errors
     /// No leader with a quorum has answered.
     pub async fn acknowledged_index(&self) -> Result<u64> {
-        let (index, _) = self.read_index(ReadLevel::Linearizable).await?;
-        Ok(index)
+        self.inner.queue_read(false, true).await
+    }
+
+    /// Passes a linearizable barrier, to show that reads would work. While this node serves stale reads, that also
+    /// makes keys expire on time for them. Otherwise it does not keep an idle cluster writing.
+    ///
+    /// # Errors
+    /// As a linearizable read.
+    pub async fn probe_reads(&self) -> Result<()> {
+        let left = &self.inner.fresh_probes_left;
+        let counted = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+        let level = match counted {
+            Ok(_) => ReadLevel::Linearizable,
+            Err(_) => ReadLevel::Metadata,
+        };
+        self.read_barrier(level).await.map(drop)
+    }
+
+    pub(super) fn record_stale_read(&self) {
+        let left = &self.inner.fresh_probes_left;
+        // Most reads only load the cache line.
+        if left.load(Ordering::Relaxed) != FRESH_PROBES {
+            left.store(FRESH_PROBES, Ordering::Relaxed);
+        }
     }
 
     /// Makes one attempt to get the read index. Also returns the term if the index came from the lease.
     pub(super) async fn read_index(&self, level: ReadLevel) -> Result<(u64, Option<u64>)> {
         // Without a valid lease, for example on a follower, fall back to a quorum read.
         if level == ReadLevel::Lease
-            && self.inner.is_time_fresh()
+            && self.inner.is_time_fresh(false)
             && let Ok((index, term)) = self.inner.lease_index()
         {
             return Ok((index, Some(term)));
         }
-        let (answer, answered) = oneshot::channel();
-        self.inner.reads.push(PendingRead {
-            is_forwarded: false,
-            answer,
-        });
-        let index = answered.await.unwrap_or(Err(Error::Closed))?;
-        Ok((index, None))
+        let is_probe = level == ReadLevel::Metadata;
+        Ok((self.inner.queue_read(false, is_probe).await?, None))
     }
 }
 
 impl Inner {
+    /// Gets a read index from [`serve_read_indexes`].
+    async fn queue_read(&self, is_forwarded: bool, is_probe: bool) -> Result<u64> {
+        let (answer, answered) = oneshot::channel();
+        self.reads.push(PendingRead {
+            is_forwarded,
+            is_probe,
+            answer,
+        });
+        answered.await.unwrap_or(Err(Error::Closed))
+    }
+
     /// Confirms leadership with a quorum and returns the read index.
     pub(super) async fn quorum_index(&self) -> Result<u64> {
         if planted::is(Bug::LocalRead) {
@@ -113,21 +146,21 @@ impl Inner {
     }
 
     /// Answers another node's request after a quorum round.
-    pub(super) async fn handle_read_index(&self) -> Response {
-        let (answer, answered) = oneshot::channel();
-        self.reads.push(PendingRead {
-            is_forwarded: true,
-            answer,
-        });
-        match answered.await.unwrap_or(Err(Error::Closed)) {
+    pub(super) async fn handle_read_index(&self, is_probe: bool) -> Response {
+        match self.queue_read(true, is_probe).await {
             Ok(index) => Response::ReadIndex(index),
             Err(error) => Response::Refused(refusal(error)),
         }
     }
 
     /// Answers the request of a node that had `term` after its reads arrived, without a quorum round if possible.
-    pub(super) async fn handle_vouched_read_index(&self, from: NodeId, term: u64) -> Response {
-        if self.is_leader() && self.is_time_fresh() {
+    pub(super) async fn handle_vouched_read_index(
+        &self,
+        from: NodeId,
+        term: u64,
+        is_probe: bool,
+    ) -> Response {
+        if self.is_leader() && self.is_time_fresh(is_probe) {
             // Raft's metrics may lag behind a vote or a membership, so ask its task.
             let index = self
                 .raft
@@ -136,7 +169,7 @@ impl Inner {
                 return Response::ReadIndex(index);
             }
         }
-        self.handle_read_index().await
+        self.handle_read_index(is_probe).await
     }
 
     async fn ask_leader(&self, leader: &Peer, request: Request) -> Result<Response> {
@@ -188,7 +221,7 @@ impl Requester {
         let this = Arc::clone(self);
         let request = self.inner.spawn(async move {
             let begin = this.inner.monotonic();
-            let result = this.request_index(&leader).await;
+            let result = this.request_index(&leader, are_probes(&reads)).await;
             if result.is_ok() {
                 let micros = this.inner.monotonic().saturating_sub(begin).as_micros() as u64;
                 this.latency_micros.store(micros, Ordering::Relaxed);
@@ -202,7 +235,7 @@ impl Requester {
         let _ = timeout(distance, request).await;
     }
 
-    async fn request_index(&self, leader: &Peer) -> Result<u64> {
+    async fn request_index(&self, leader: &Peer, is_probe: bool) -> Result<u64> {
         let inner = &self.inner;
         // The log has a vote before any other node learns of it.
         let term = inner.log.vote().ok_or(Error::NoQuorum)?.term;
@@ -210,6 +243,7 @@ impl Requester {
             let request = Request::VouchedReadIndex {
                 from: inner.id,
                 term,
+                is_probe,
             };
             let response = inner.ask_leader(leader, request).await?;
             if !matches!(response, Response::Refused(Refusal::Malformed(_))) {
@@ -219,6 +253,10 @@ impl Requester {
         }
         index_of(inner.ask_leader(leader, Request::ReadIndex).await?)
     }
+}
+
+fn are_probes(reads: &[PendingRead]) -> bool {
+    reads.iter().all(|read| read.is_probe)
 }
 
 fn index_of(response: Response) -> Result<u64> {
@@ -259,7 +297,7 @@ pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
         match inner.leader() {
             Leader::Me => {
                 let result = match inner.quorum_index().await {
-                    Ok(index) => inner.fresh_read_index(index).await,
+                    Ok(index) => inner.fresh_read_index(index, are_probes(&waiting)).await,
                     refused => refused,
                 };
                 answer_all(waiting, &result);

@@ -59,10 +59,12 @@ impl Inner {
                 }
             }
             Request::Transfer(request) => self.begin_transfer(request).await,
-            Request::ReadIndex => self.handle_read_index().await,
-            Request::VouchedReadIndex { from, term } => {
-                self.handle_vouched_read_index(from, term).await
-            }
+            Request::ReadIndex => self.handle_read_index(false).await,
+            Request::VouchedReadIndex {
+                from,
+                term,
+                is_probe,
+            } => self.handle_vouched_read_index(from, term, is_probe).await,
             Request::Propose(writes) => {
                 let _running = RunningRequest::begin(&self.forwarded_requests);
                 if let Err(error) = self.pass_write_gate(&writes).await {

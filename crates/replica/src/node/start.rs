@@ -182,6 +182,7 @@ impl Node {
                 forward_backoff: Mutex::default(),
                 time_term: AtomicU64::new(u64::MAX),
                 has_ttls: AtomicBool::new(false),
+                fresh_probes_left: AtomicU64::new(0),
                 first_entry_time_ms: AtomicU64::new(0),
                 expiry_holds: Arc::default(),
                 time_entry_backoff_until: Mutex::default(),

@@ -33,6 +33,8 @@ const ASK_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_READ_LAG: Duration = TIME_STEP.saturating_mul(2);
 /// Maximum lag of the state machine's time when there are no reads, or only stale ones.
 const MAX_IDLE_LAG: Duration = Duration::from_secs(30);
+/// The engine reports a single deadline as a shorter period than this.
+const MAX_UNMERGED_PERIOD: Duration = Duration::from_secs(2);
 /// After a time entry fails to commit, reads do not wait for another one for this long.
 const TIME_ENTRY_BACKOFF: Duration = Duration::from_secs(10);
 /// The first protocol version that supports time requests and TTLs.
@@ -252,7 +254,13 @@ impl Inner {
 
     /// Whether the state machine's time is recent enough for a read on the leader. Proposes a time entry early if it
     /// soon will not be.
-    pub(super) fn is_time_fresh(&self) -> bool {
+    ///
+    /// A probe lets the time pass a known deadline. In a long period of merged deadlines, that is left to reads and to
+    /// [`MAX_IDLE_LAG`].
+    pub(super) fn is_time_fresh(&self, is_probe: bool) -> bool {
+        if is_probe && self.is_amid_merged_deadlines() {
+            return true;
+        }
         let lag = self.time_lag();
         if lag >= TIME_STEP && lag < MAX_READ_LAG {
             self.propose_time_entry(TIME_STEP);
@@ -260,11 +268,17 @@ impl Inner {
         lag < MAX_READ_LAG
     }
 
+    fn is_amid_merged_deadlines(&self) -> bool {
+        let since_ms = self.machine.next_expiry_ms();
+        let length = Duration::from_millis(self.machine.time_ms().saturating_sub(since_ms));
+        length > MAX_UNMERGED_PERIOD && self.has_written_time()
+    }
+
     /// Returns a read index of at least `index` at which expired values are no longer visible. Commits a time entry
     /// first if necessary.
-    pub(super) async fn fresh_read_index(&self, index: u64) -> Result<u64> {
+    pub(super) async fn fresh_read_index(&self, index: u64, is_probe: bool) -> Result<u64> {
         let now = || self.node_env.env.clock.monotonic();
-        if self.is_time_fresh() || now() < *self.time_entry_backoff_until.lock() {
+        if self.is_time_fresh(is_probe) || now() < *self.time_entry_backoff_until.lock() {
             return Ok(index);
         }
         let time_limit = self.options.timing.election_max;

@@ -100,7 +100,7 @@ fn provenance_file(
 fn is_current(core: &Core) -> bool {
     !core.store().is_node()
         || Handle::current()
-            .block_on(core.store().read_barrier(false, None))
+            .block_on(core.store().metadata_barrier())
             .is_ok()
 }
 

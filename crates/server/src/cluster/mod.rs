@@ -63,8 +63,7 @@ use firn_io::clock::Clock;
 use firn_io::exec::ThreadPool;
 use firn_replica::tasks;
 use firn_replica::{
-    Member, MemberChange, Node, NodeEnv, NodeOptions, NodeThread, ReadLevel, Replicator, Role,
-    Status,
+    Member, MemberChange, Node, NodeEnv, NodeOptions, NodeThread, Replicator, Role, Status,
 };
 use firn_service::Core;
 use firn_service::error::{Error, Result};
@@ -823,10 +822,7 @@ async fn probe(weak: Weak<Cluster>, task: Task) {
             let peer = member.map(|member| member.address.as_str());
             tracing::info!(leader, peer, term = status.term, "the cluster has a leader");
         }
-        let probe = timeout(
-            cluster.probe_timeout,
-            cluster.node.read_barrier(ReadLevel::Linearizable),
-        );
+        let probe = timeout(cluster.probe_timeout, cluster.node.probe_reads());
         let unready_reason = match (probe.await, status.failure) {
             (_, Some(failure)) => Some(failure),
             (Ok(Ok(_)), None) => None,

@@ -113,7 +113,7 @@ impl Serve for StatusCall {
 
     async fn serve(self, admin: &Arc<Admin>) -> Result<Self::Reply> {
         if self.with_ranges || admin.members.shard_node()?.leader_id().is_some() {
-            admin.store.read_barrier(false, None).await?;
+            admin.store.metadata_barrier().await?;
         }
         let blocking = admin.clone();
         admin
@@ -181,7 +181,7 @@ impl Serve for OwnsCall {
     type Server = Admin;
 
     async fn serve(self, admin: &Arc<Admin>) -> Result<Self::Reply> {
-        admin.store.read_barrier(false, None).await?;
+        admin.store.metadata_barrier().await?;
         let state = admin.members.shard_state()?;
         let db = admin.store.engine();
         match find_namespace(&db, &self.namespace)? {
@@ -314,7 +314,7 @@ impl Admin {
             self.members.begin_shard_admin(caller).await?;
             // Without a leader, this node's list of shards is still of use.
             if self.members.shard_node()?.leader_id().is_some()
-                && let Err(error) = self.store.read_barrier(false, None).await
+                && let Err(error) = self.store.metadata_barrier().await
                 && error.code != Code::NoLeader
             {
                 return Err(error);

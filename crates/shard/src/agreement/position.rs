@@ -84,7 +84,7 @@ impl Serve for NodesCall {
     type Server = Agreement;
 
     async fn serve(self, agreement: &Arc<Agreement>) -> Result<Self::Reply> {
-        agreement.store.read_barrier(false, None).await?;
+        agreement.store.metadata_barrier().await?;
         let membership = agreement.members.shard_node()?.status().membership;
         Ok(ShardMember::all_of(membership))
     }
@@ -173,7 +173,7 @@ impl Agreement {
             let may_be_recovered = self.members.shard_node()?.status().membership.nodes.len() <= 1;
             if may_be_recovered || !self.store.is_sharded() {
                 // The step that suspends the shard, or that made the cluster a shard, may not be applied yet.
-                self.store.read_barrier(false, None).await?;
+                self.store.metadata_barrier().await?;
             }
             let Some(own) = self.members.shard_identity().map(|identity| identity.shard) else {
                 return Ok(true);
@@ -193,7 +193,7 @@ impl Agreement {
             }
             let (seen, witness) = check.highest;
             if self.members.shard_view()?.snapshot.seqno() < seen {
-                self.store.read_barrier(false, None).await?;
+                self.store.metadata_barrier().await?;
             }
             let view = self.members.shard_view()?;
             let version = view.snapshot.seqno();
@@ -239,7 +239,7 @@ impl Agreement {
             return Ok(None);
         };
         // If a repair has resumed this shard meanwhile, the witness may have reached this very cluster.
-        self.store.read_barrier(false, None).await?;
+        self.store.metadata_barrier().await?;
         Ok(self.members.shard_state()?.suspended.map(|_| address))
     }
 

@@ -23,7 +23,7 @@ impl Serve for JobsCall {
     type Server = Balancer;
 
     async fn serve(self, balancer: &Arc<Balancer>) -> Result<Self::Reply> {
-        balancer.store.backend.read_barrier(false, None).await?;
+        balancer.store.metadata_barrier().await?;
         let mover = &balancer.mover;
         match self {
             Self::List => mover.current_jobs(),

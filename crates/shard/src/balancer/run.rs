@@ -50,7 +50,7 @@ impl Serve for BalancerCall {
     type Server = Balancer;
 
     async fn serve(self, balancer: &Arc<Balancer>) -> Result<Self::Reply> {
-        balancer.store.read_barrier(false, None).await?;
+        balancer.store.metadata_barrier().await?;
 
         if let Some(is_enabled) = self.is_enabled {
             balancer

@@ -87,7 +87,7 @@ impl Serve for SurveyCall {
     type Server = Balancer;
 
     async fn serve(self, balancer: &Arc<Balancer>) -> Result<Self::Reply> {
-        balancer.store.read_barrier(false, None).await?;
+        balancer.store.metadata_barrier().await?;
         let blocking = balancer.clone();
         balancer
             .store

@@ -62,7 +62,7 @@ impl Serve for FetchCall {
     type Server = Catalog;
 
     async fn serve(self, catalog: &Arc<Catalog>) -> Result<Self::Reply> {
-        catalog.store.read_barrier(false, None).await?;
+        catalog.store.metadata_barrier().await?;
         let state = catalog.members.shard_state()?;
         if state.is_catalog_shard() {
             // Otherwise the copy could replace the addresses that work with older ones.
@@ -217,7 +217,7 @@ impl Catalog {
 
     /// Returns whether the copy now equals what shard 0 had when this call began.
     async fn try_copy(&self) -> Result<bool> {
-        self.store.read_barrier(false, None).await?;
+        self.store.metadata_barrier().await?;
         let view = self.members.shard_view()?;
         let own = view.state.identity.shard;
         let old = view.state.catalog.clone();

@@ -96,7 +96,7 @@ impl Serve for MemberCall {
     type Server = Catalog;
 
     async fn serve(self, catalog: &Arc<Catalog>) -> Result<Self::Reply> {
-        catalog.store.read_barrier(false, None).await?;
+        catalog.store.metadata_barrier().await?;
         match self {
             Self::Reserve { cluster, members } => catalog.reserve(cluster, members).await,
             Self::Report {
@@ -429,7 +429,7 @@ impl Catalog {
             && error.code == Code::ConditionFailed
         {
             // The cluster that answers may be this one, if it has moved while the report was on its way.
-            self.store.read_barrier(false, None).await?;
+            self.store.metadata_barrier().await?;
             if self.own_members()? != members {
                 return Ok(());
             }

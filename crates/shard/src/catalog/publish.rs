@@ -34,7 +34,7 @@ impl Serve for VersionCall {
     type Server = Catalog;
 
     async fn serve(self, catalog: &Arc<Catalog>) -> Result<Self::Reply> {
-        catalog.store.read_barrier(false, None).await?;
+        catalog.store.metadata_barrier().await?;
         if self.reloads_users {
             catalog.reload_users().await?;
         }
@@ -104,7 +104,7 @@ impl Catalog {
             copied.map_err(|_| unavailable(shard, "it has not copied the catalog in time"))??;
         }
         if shard == self.members.shard_state()?.identity.shard {
-            self.store.read_barrier(false, None).await
+            self.store.metadata_barrier().await
         } else {
             Ok(())
         }

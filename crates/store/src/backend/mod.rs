@@ -483,9 +483,12 @@ impl Backend {
         let Self::Node(node) = self else {
             return Ok(());
         };
-        if !stale {
-            node.read_barrier(ReadLevel::Linearizable).await?;
-        }
+        let level = if stale {
+            ReadLevel::Stale
+        } else {
+            ReadLevel::Linearizable
+        };
+        node.read_barrier(level).await?;
         if let Some(index) = at_least {
             node.wait_applied(index).await?;
         }
@@ -553,12 +556,8 @@ impl Backend {
 
     /// Waits for the read barrier that a scan requires.
     pub async fn scan_barrier(&self, consistency: Consistency) -> Result<()> {
-        if let Self::Node(node) = self
-            && consistency != Consistency::Stale
-        {
-            node.read_barrier(ReadLevel::Linearizable).await?;
-        }
-        Ok(())
+        self.read_barrier(consistency == Consistency::Stale, None)
+            .await
     }
 }
 

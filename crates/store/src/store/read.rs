@@ -148,6 +148,17 @@ impl Store {
         self.backend.read_barrier(stale, at_least).await
     }
 
+    /// A linearizable barrier for data that never expires, such as the catalog.
+    ///
+    /// # Errors
+    /// There is no leader with a quorum.
+    pub async fn metadata_barrier(&self) -> Result<()> {
+        if let Some(node) = self.backend.node() {
+            node.read_barrier(firn_replica::ReadLevel::Metadata).await?;
+        }
+        Ok(())
+    }
+
     /// Whether reads must pass [`Store::read_barrier`] to see all acknowledged writes.
     #[inline]
     pub fn needs_read_barrier(&self) -> bool {

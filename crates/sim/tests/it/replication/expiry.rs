@@ -294,3 +294,38 @@ fn a_learner_knows_cluster_time() {
         assert!(estimate_ms.abs_diff(cluster.node(leader).time_ms()) < 100);
     });
 }
+
+/// Probes all nodes as servers do, and returns the number of new log entries.
+async fn entries_while_probing(cluster: &Cluster, leader: NodeId, time: Duration) -> u64 {
+    let last_index = || cluster.node(leader).status().last_index.unwrap();
+    let before = last_index();
+    for _ in 0..2 * time.as_secs() {
+        for id in cluster.alive() {
+            cluster.node(id).probe_reads().await.unwrap();
+        }
+        sleep(seconds(1) / 2).await;
+    }
+    last_index() - before
+}
+
+#[test]
+fn probes_between_many_deadlines_write_only_for_stale_reads() {
+    simulate(async {
+        let (cluster, leader) = booted(61, 3).await;
+        let follower = follower_of(&cluster, leader);
+        // The first deadlines are the closest, so they are merged.
+        for (name, ttl) in [1, 75, 85, 1_000].into_iter().enumerate() {
+            assert!(try_acquire(&cluster, leader, name as u8, seconds(ttl)).await);
+        }
+        for name in 10..50 {
+            let ttl = seconds(10_000 * u64::from(name));
+            assert!(try_acquire(&cluster, leader, name, ttl).await);
+        }
+        entries_while_probing(&cluster, leader, seconds(10)).await;
+        let idle = entries_while_probing(&cluster, leader, seconds(60)).await;
+        assert!(idle <= 3, "{idle} entries");
+        assert!(is_held(&cluster, follower, 2, ReadLevel::Stale).await);
+        entries_while_probing(&cluster, leader, seconds(18)).await;
+        assert!(!is_held(&cluster, follower, 2, ReadLevel::Stale).await);
+    });
+}

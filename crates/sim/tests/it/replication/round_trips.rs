@@ -207,6 +207,7 @@ fn only_another_voter_in_the_same_term_vouches_for_the_leader() {
                     leader
                 },
                 term: node.status().term.saturating_add_signed(term_offset),
+                is_probe: false,
             };
             let response = Response::decode(&node.handle(request.encode().into()).await);
             let is_answered = matches!(response, Ok(Response::ReadIndex(_)));
