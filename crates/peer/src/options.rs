@@ -107,6 +107,15 @@ impl PeerOptions {
         self
     }
 
+    /// Lowers the limit of each send queue to `bytes`.
+    #[must_use]
+    pub fn with_max_queue_bytes(mut self, bytes: u64) -> Self {
+        for limits in [&mut self.log, &mut self.bulk, &mut self.call] {
+            limits.queue_bytes = limits.queue_bytes.min(bytes);
+        }
+        self
+    }
+
     pub(crate) fn limits(&self, class: Class) -> ClassLimits {
         match class {
             Class::Urgent => self.urgent,

@@ -23,6 +23,8 @@ use crate::invalidation::Invalidation;
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 /// A client lags if this many bytes are queued for it. Further messages count against the budget.
 const LAG_BYTES: usize = 256 << 10;
+/// The same while its socket is full, which may hold for all clients at once.
+const STALLED_LAG_BYTES: usize = 32 << 10;
 /// The memory of a queued message, besides its bytes.
 const MESSAGE_BYTES: usize = 128;
 
@@ -100,6 +102,7 @@ pub struct Client {
     is_idle: AtomicBool,
     is_monitor: AtomicBool,
     is_too_slow: AtomicBool,
+    is_stalled: AtomicBool,
     /// Client ID of the redirect target of invalidations: 0 for this connection, -1 if tracking is off.
     tracking: AtomicI64,
     /// Bytes in the input buffer.
@@ -140,6 +143,7 @@ impl Client {
             is_idle: AtomicBool::new(false),
             is_monitor: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
+            is_stalled: AtomicBool::new(false),
             tracking: AtomicI64::new(-1),
             input: AtomicUsize::new(0),
             v3: AtomicBool::new(false),
@@ -156,11 +160,21 @@ impl Client {
         self.mailbox.is_closed()
     }
 
+    /// Records whether a write waits for the client to read.
+    pub(crate) fn record_stalled(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
+    fn lags(&self) -> bool {
+        let bytes = self.queued_bytes();
+        bytes >= LAG_BYTES || bytes >= STALLED_LAG_BYTES && self.is_stalled.load(Ordering::Relaxed)
+    }
+
     /// Queues a message, or closes the connection if it lags and there is no room. The receivers of one message share
     /// `counted`, so that it counts only once.
     pub(crate) fn push_message(&self, message: &Bytes, counted: &mut Option<Bytes>) {
         let bytes = message.len();
-        if self.queued_bytes() < LAG_BYTES {
+        if !self.lags() {
             return self.push(ClientMessage::Message(message.clone()), bytes);
         }
         if counted.is_none()
@@ -177,7 +191,7 @@ impl Client {
     /// Like [`Client::push_message`], for an invalidation.
     pub(crate) fn push_invalidation(&self, changed: Invalidation) {
         let bytes = changed.size();
-        if self.queued_bytes() < LAG_BYTES {
+        if !self.lags() {
             return self.push(ClientMessage::Changed(changed, None), bytes);
         }
         match self.budget.reserve_message(bytes + MESSAGE_BYTES) {

@@ -20,7 +20,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_service::budget::Allowance;
+use firn_service::budget::{Allowance, Budget, UNCOUNTED_BUFFER_BYTES};
 use firn_service::error::Error;
 use firn_service::input_buffer::{ClientStream, InputBuffer};
 use firn_service::redis::error::fault_of;
@@ -61,17 +61,31 @@ const MAX_SMALL_COMMAND_BYTES: usize = 16 << 10;
 /// A client that neither sends nor reads for so long gives its allowance back.
 const MAX_STALL: Duration = Duration::from_millis(500);
 
-/// Waits for the client. One that stalls must not keep others from their commands.
+/// Waits for the client. One that stalls must not keep others from their commands, so its `input_bytes` then count as
+/// a buffer. Fails if there is no room for them.
 async fn wait_for_client<T>(
     allowance: &mut Option<Allowance>,
-    mut wait: Pin<&mut impl Future<Output = T>>,
-) -> T {
-    if allowance.is_some() {
-        match Box::pin(tokio::time::timeout(MAX_STALL, &mut wait)).await {
-            Ok(done) => return done,
-            Err(_) => *allowance = None,
-        }
+    budget: &Budget,
+    input_bytes: usize,
+    mut wait: Pin<&mut impl Future<Output = io::Result<T>>>,
+) -> io::Result<T> {
+    if allowance.is_none() {
+        return wait.await;
     }
+    if let Ok(done) = Box::pin(tokio::time::timeout(MAX_STALL, &mut wait)).await {
+        return done;
+    }
+    *allowance = None;
+    // A larger buffer is counted already.
+    let uncounted_bytes = if input_bytes > FREE_BYTES {
+        0
+    } else {
+        input_bytes
+    };
+    let _input = budget.reserve_buffer(uncounted_bytes).map_err(|error| {
+        tracing::warn!(%error, "closed a connection that has stalled with unfinished commands");
+        io::Error::from(io::ErrorKind::OutOfMemory)
+    })?;
     wait.await
 }
 
@@ -104,6 +118,8 @@ struct Connection {
     permit: Option<OwnedSemaphorePermit>,
     /// Held while the buffer has a large command, or a long pipeline on a node.
     allowance: Option<Allowance>,
+    /// The right to keep buffers of up to [`MAX_IDLE_BUFFER`].
+    large_buffers: Option<OwnedSemaphorePermit>,
     /// Whether the last read has filled the buffer, so that more input is probably waiting.
     is_input_waiting: bool,
     /// Whether the last such read held a pipeline of writes.
@@ -269,6 +285,22 @@ impl Connection {
                 self.permit = None;
                 self.allowance = None;
             }
+        }
+    }
+
+    /// Frees the buffers that this connection may not keep while it waits for its client.
+    fn limit_buffers(&mut self, budget: &Budget) {
+        if self.large_buffers.is_none() && !self.parser.is_unauthenticated {
+            self.large_buffers = budget.try_large_buffers();
+        }
+        if self.large_buffers.is_none() {
+            self.session.free_buffers();
+            if self.buffer.is_empty() {
+                self.buffer = Vec::new();
+                self.read_size = self.read_size.min(UNCOUNTED_BUFFER_BYTES / 2);
+            }
+        } else if self.session.out.bytes.capacity() > MAX_IDLE_BUFFER {
+            self.session.out.bytes = Vec::new();
         }
     }
 
@@ -455,6 +487,7 @@ pub(crate) async fn serve_connection(
         read_size: SMALL_BUFFER,
         permit: None,
         allowance: None,
+        large_buffers: None,
         is_input_waiting: false,
         wants_long_reads: false,
         long_read: None,
@@ -478,6 +511,7 @@ pub(crate) async fn serve_connection(
 }
 
 async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) -> io::Result<()> {
+    let budget = connection.session.store().budget().clone();
     loop {
         let started_at = connection.session.start_clock();
         connection.session.client.record_active(started_at);
@@ -496,7 +530,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     } else {
                         connection.session.caching.writes = Default::default();
                     }
-                    if !connection.session.out.bytes.is_empty() {
+                    if (1..=UNCOUNTED_BUFFER_BYTES).contains(&connection.session.out.bytes.len()) {
                         // Let other ready connections run first, so that their replies are sent together. A client
                         // process with many connections is then woken once instead of once per reply.
                         tokio::task::yield_now().await;
@@ -505,6 +539,8 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                         let since = connection.session.start_clock();
                         wait_for_client(
                             &mut connection.allowance,
+                            &budget,
+                            connection.buffer.capacity(),
                             pin!(socket.write(&mut connection.session)),
                         )
                         .await?;
@@ -567,14 +603,21 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         }
         let session = &mut connection.session;
         session.count_commands(Some(started_at));
-        wait_for_client(&mut connection.allowance, pin!(socket.write(session))).await?;
-        if session.out.bytes.capacity() > MAX_IDLE_BUFFER {
-            session.out.bytes = Vec::new();
-        }
+        wait_for_client(
+            &mut connection.allowance,
+            &budget,
+            connection.buffer.capacity(),
+            pin!(socket.write(session)),
+        )
+        .await?;
         if closing {
             return socket.close().await;
         }
+        let capacity = connection.buffer.capacity() + connection.session.out.bytes.capacity();
         connection.release_input();
+        if capacity > UNCOUNTED_BUFFER_BYTES {
+            connection.limit_buffers(&budget);
+        }
         let mut reserved = Ok(());
         if connection.lacks_allowance() {
             let granted = Box::pin(socket.wait_for_allowance(&mut connection.session)).await?;
@@ -591,6 +634,8 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         let spare_capacity = connection.buffer.capacity() - connection.buffer.len();
         let read = wait_for_client(
             &mut connection.allowance,
+            &budget,
+            connection.buffer.capacity(),
             pin!(socket.read(&mut connection.buffer, &mut connection.session)),
         )
         .await?;

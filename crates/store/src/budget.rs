@@ -11,7 +11,11 @@
 //!   finishes, and a script that runs alone has room for its heap, its writes and its reply.
 //! * [Tables](Table), which outlive requests, take their memory from that overdraft. So they never keep a request body
 //!   out, a command that runs alone still gets the whole limit, and the sum is at most twice the limit.
+//!
+//! The allowances and the buffers of connections each have a pool of the limit's size, so that clients that are slow or
+//! many cannot keep requests out.
 
+mod buffers;
 mod tables;
 
 use std::sync::Arc;
@@ -25,9 +29,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{Error, RETRY_LATER_MS, Result};
 
+pub use buffers::UNCOUNTED_BUFFER_BYTES;
 pub use tables::{Charge, Table, Tables};
 
-/// Replies of at least this many bytes count against the budget.
+/// Replies of at least this many bytes count as requests do, and smaller ones as buffers.
 pub const COUNTED_REPLY_BYTES: usize = 64 << 10;
 /// The memory that a connection's commands may use without reserving it.
 pub const UNCOUNTED_BYTES: usize = 1 << 20;
@@ -60,6 +65,8 @@ struct Shared {
     overdraft: Arc<Semaphore>,
     streams: Arc<Semaphore>,
     allowances: Arc<Semaphore>,
+    /// The free bytes of the pool for buffers.
+    buffers: Arc<Semaphore>,
     tables: Arc<Tables>,
 }
 
@@ -74,13 +81,15 @@ impl Budget {
         let memory_bytes = usize::try_from(memory_bytes).unwrap_or(usize::MAX);
         let limit = limits.inflight_bytes;
         let permits = usize::try_from(limit).unwrap_or(usize::MAX);
+        let permits = permits.min(Semaphore::MAX_PERMITS);
         let tables = Arc::new(Tables::new(permits, memory_bytes));
         Self(Arc::new(Shared {
             limit,
-            free: Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS))),
+            free: Arc::new(Semaphore::new(permits)),
             overdraft: Arc::new(Semaphore::new(1)),
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
             allowances: Arc::new(Semaphore::new(tables.limit_bytes() / ALLOWANCE_BYTES)),
+            buffers: Arc::new(Semaphore::new(tables.limit_bytes())),
             tables,
         }))
     }
@@ -132,7 +141,7 @@ impl Budget {
     #[inline]
     pub fn reserve_reply(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>> {
         if bytes < COUNTED_REPLY_BYTES {
-            return Ok(None);
+            return self.reserve_buffer(bytes);
         }
         self.reserve_body(bytes.min(self.limit_bytes())).map(Some)
     }

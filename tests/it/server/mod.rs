@@ -1,5 +1,7 @@
 //! The process of `firn serve`, and the files that deploy it.
 
+#[cfg(target_os = "linux")]
+mod crowd;
 mod deploy;
 mod lifecycle;
 mod open_file_limit;

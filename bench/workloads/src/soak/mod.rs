@@ -21,8 +21,8 @@ use crate::soak::load::Clients;
 const MIB: u64 = 1 << 20;
 const NODES: usize = 6;
 const CONTAINER_BYTES: u64 = 256 * MIB;
-/// The formula of the guide to sizing, for a node with backups in such a container, before its clients.
-const FORMULA_BYTES: u64 = 252 * MIB;
+/// The formula of the guide to sizing, for a node in such a container, before its connections and backups.
+const FORMULA_BYTES: u64 = 244 * MIB;
 const SLOW_READ_MICROS: u64 = 2_000;
 const SLOW_SYNC_MICROS: u64 = 20_000;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);

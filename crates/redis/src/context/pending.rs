@@ -18,7 +18,7 @@ use super::connection::{PlainWrites, Unsynced};
 use crate::error::CommandResult;
 use crate::pubsub::event::{Event, notify};
 
-/// The buffer of a larger batch is freed, because no budget counts what an idle connection keeps.
+/// The buffer of a larger batch is freed even if the connection may keep large buffers.
 const MAX_KEPT_BATCH_BYTES: usize = 128 << 10;
 
 impl Context {
@@ -117,6 +117,14 @@ impl Context {
             *plain = PlainWrites::default();
         } else {
             plain.batch.clear();
+        }
+    }
+
+    /// Frees the buffers that are empty.
+    pub fn free_buffers(&mut self) {
+        self.out.bytes.shrink_to_fit();
+        if self.connection.plain.batch.is_empty() {
+            self.connection.plain = PlainWrites::default();
         }
     }
 

@@ -1,6 +1,6 @@
 //! When a connection may read the keys of its next `GET`s in one [multi-get](super::multi_get), and keep the results.
 
-use firn_store::budget::{COUNTED_REPLY_BYTES, Usage};
+use firn_store::budget::{UNCOUNTED_BUFFER_BYTES, Usage};
 
 use super::{Context, KeyEntry};
 use crate::error::Wait;
@@ -30,7 +30,7 @@ impl Context {
     /// they do not fit into the half of the budget that pipelines may use.
     pub fn hold_prefetched(&mut self) {
         let prefetched_bytes = self.connection.prefetched.value_bytes();
-        if prefetched_bytes <= COUNTED_REPLY_BYTES / 2 {
+        if prefetched_bytes <= UNCOUNTED_BUFFER_BYTES / 2 {
             return;
         }
         let bytes = self.out.unsent_len() + prefetched_bytes;

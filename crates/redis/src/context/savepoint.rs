@@ -5,6 +5,7 @@
 //! and the transaction commits only if the keys that led to it are unchanged.
 
 use firn_engine::batch;
+use firn_store::budget::UNCOUNTED_BUFFER_BYTES;
 use firn_store::txn::write_set;
 
 use super::Context;
@@ -61,7 +62,12 @@ impl Context {
             .plain
             .events
             .truncate(savepoint.plain_events);
+        let has_large_reply = self.out.bytes.len() > savepoint.reply_bytes + UNCOUNTED_BUFFER_BYTES;
         self.out.bytes.truncate(savepoint.reply_bytes);
+        if has_large_reply {
+            // Nothing counts that memory any more.
+            self.out.bytes.shrink_to_fit();
+        }
         self.events.truncate(savepoint.events);
         self.scripts.event_bytes = savepoint.script_event_bytes;
         self.txn.reply_with_version = savepoint.reply_with_version;

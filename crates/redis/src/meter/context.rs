@@ -1,6 +1,6 @@
 //! The methods through which commands use the meter.
 
-use firn_store::budget::{Account, COUNTED_REPLY_BYTES, Usage};
+use firn_store::budget::{Account, COUNTED_REPLY_BYTES, UNCOUNTED_BUFFER_BYTES, Usage};
 
 use crate::context::{Context, KeyEntry};
 use crate::error::CommandResult;
@@ -47,7 +47,7 @@ impl Context {
     /// the budget to replies that cannot be sent in parts, so slow readers get no error and cause none.
     #[inline]
     pub fn may_buffer_replies(&self) -> bool {
-        self.out.unsent_len() <= COUNTED_REPLY_BYTES / 2
+        self.out.unsent_len() <= UNCOUNTED_BUFFER_BYTES / 2
             || (self.hold_replies() && self.store().budget().fits_in_half(0))
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use firn_service::budget::Allowance;
+use firn_service::budget::{Allowance, COUNTED_REPLY_BYTES, UNCOUNTED_BUFFER_BYTES};
 use firn_service::error::Error;
 use firn_service::input_buffer::{BUFFER_INPUT_AFTER, ClientStream, InputBuffer, Peer};
 use firn_service::reserved_bytes::ReservedBytes;
@@ -22,8 +22,10 @@ use crate::stats::ThreadCounters;
 
 /// The largest capacity of a buffer that an idle connection keeps, in bytes.
 pub(super) const MAX_IDLE_BUFFER: usize = 64 << 10;
-/// Queued messages are joined into writes of about this size.
-const MESSAGE_WRITE_BYTES: usize = 256 << 10;
+/// Queued messages are joined into writes of up to this size.
+const MESSAGE_WRITE_BYTES: usize = 32 << 10;
+/// Unsent replies up to this size never cost a slow reader its connection.
+const UNCOUNTED_REPLY_BYTES: usize = 2 * UNCOUNTED_BUFFER_BYTES;
 
 /// The timeouts of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -176,10 +178,17 @@ impl Socket {
         // Only the length counts against the budget, so give back what earlier, longer replies have allocated.
         let capacity = MAX_IDLE_BUFFER.max(2 * session.out.bytes.len());
         session.out.bytes.shrink_to(capacity);
-        if !session.hold_replies() {
-            self.timeouts.write = time_limit.min(OVER_BUDGET_TIMEOUT);
+        let mut reserved = None;
+        if session.out.bytes.len() > UNCOUNTED_REPLY_BYTES {
+            // The session's account counts the rest.
+            let bytes = session.out.bytes.len().min(COUNTED_REPLY_BYTES);
+            reserved = session.store().budget().reserve_buffer(bytes).ok();
+            if !session.hold_replies() || reserved.is_none() {
+                self.timeouts.write = time_limit.min(OVER_BUDGET_TIMEOUT);
+            }
         }
         self.write_bytes(&session.out.bytes, may_read_ahead).await?;
+        drop(reserved);
         self.timeouts.write = time_limit;
         session.out.bytes.clear();
         session.release_replies();
@@ -191,7 +200,8 @@ impl Socket {
             // Copy only a part at a time. The messages keep their memory reserved until they are sent.
             let mut sending = Vec::new();
             let mut bytes = 0;
-            while bytes < MESSAGE_WRITE_BYTES
+            while let Some(next) = self.messages.front()
+                && (sending.is_empty() || bytes + next.len() <= MESSAGE_WRITE_BYTES)
                 && let Some(message) = self.messages.pop_front()
             {
                 bytes += message.len();
@@ -200,7 +210,11 @@ impl Socket {
             if self.messages.is_empty() {
                 self.messages.shrink_to_fit();
             }
-            let concatenated = sending.concat();
+            // All receivers share one copy of a large message.
+            let concatenated = match &sending[..] {
+                [only] => only.clone(),
+                several => several.concat().into(),
+            };
             if session.check_login() {
                 let may_read_ahead = !session.is_unauthenticated();
                 self.write_bytes(&concatenated, may_read_ahead).await?;
@@ -256,9 +270,14 @@ impl Socket {
                     }
                     timer = None;
                     is_stuck = true;
+                    self.client.record_stalled(true);
                 }
             });
-            match written.await? {
+            let written = written.await?;
+            if is_stuck {
+                self.client.record_stalled(false);
+            }
+            match written {
                 0 if rest.is_empty() => return Ok(()),
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 written => {

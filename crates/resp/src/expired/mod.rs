@@ -59,6 +59,10 @@ impl scan::Sink for Page {
     fn waiting_bytes(&self) -> usize {
         self.bytes
     }
+
+    fn is_for_client(&self) -> bool {
+        false
+    }
 }
 
 /// Whether the notification is enabled, or a `BCAST` client needs invalidations for expired keys.

@@ -116,6 +116,7 @@ pub struct TcpNetworkBuilder {
     timing: Timing,
     /// Threads for the sockets alone.
     threads: usize,
+    max_queue_bytes: u64,
     address: Mutex<String>,
 }
 
@@ -127,6 +128,7 @@ impl TcpNetworkBuilder {
             insecure: config.insecure,
             timing: config.timing(),
             threads: config.peer_threads(),
+            max_queue_bytes: config.max_queue_bytes(),
             address: Mutex::default(),
         }
     }
@@ -145,7 +147,9 @@ impl TcpNetworkBuilder {
             insecure: self.insecure,
             ..PeerOptions::new(firn_peer::ClusterId(cluster), node, incarnation)
         };
-        Ok(options.with_timing(&self.timing))
+        Ok(options
+            .with_timing(&self.timing)
+            .with_max_queue_bytes(self.max_queue_bytes))
     }
 }
 

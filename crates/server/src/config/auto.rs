@@ -38,6 +38,7 @@ const LIMIT_PER_CONNECTION: u64 = 64 << 10;
 /// What a stalled watch holds outside of `limits.inflight_bytes`.
 const WATCH_BYTES: u64 = MIB;
 const MIN_WATCHES: u64 = 8;
+const MIN_QUEUE_BYTES: u64 = 16 * MIB;
 
 impl Machine {
     fn limit_bytes(&self) -> u64 {
@@ -136,6 +137,14 @@ impl Config {
             .collect()
     }
 
+    /// The limit of the queue of proposals, and of each queue to a peer. A request stays in them after its client has
+    /// given up and released its memory. They cannot use the budget itself, or clients could stop the replication.
+    pub(crate) fn max_queue_bytes(&self) -> u64 {
+        // The entries on their way to a follower take up to an eighth of `memory`.
+        let needed = MIN_QUEUE_BYTES.max(self.memory_bytes / 8);
+        self.limits.inflight_bytes.max(needed)
+    }
+
     /// A warning if `memory` and `limits.inflight_bytes` leave too little of the memory limit.
     fn memory_warning(&self, machine: &Machine) -> Option<String> {
         let limit = machine.memory.as_ref()?;
@@ -208,6 +217,7 @@ mod tests {
         );
         let node = fitted(&[("peer_addr", "127.0.0.1:1")], &machine(256, 2));
         assert_eq!(node.memory_bytes, 60 * MIB);
+        assert_eq!(node.max_queue_bytes(), 20 * MIB);
         assert_eq!(node.limits.inflight_bytes, 20 * MIB);
         for mib in 0..3_000 {
             let config = fitted(&[], &machine(mib, 1));

@@ -102,7 +102,7 @@ impl DialectHandler {
         };
         let op = call.op;
         drop(call);
-        let answer = answer.reserve_memory(&frontend.service, parts.uri.path());
+        let answer = answer.reserve_memory(&frontend.service, op, parts.uri.path());
         let DialectReply { mut reply, code } = answer;
         let code = code.map_or("ok", Code::name);
         running.add_client_wait(incoming.client_wait());

@@ -116,9 +116,10 @@ impl DialectReply {
         Self { reply, code }
     }
 
-    /// Reserves in-flight memory for the reply, or replaces the reply with an overload error.
-    fn reserve_memory(mut self, service: &Service, path: &str) -> Self {
-        match self.reply.body_mut().reserve(service) {
+    /// Reserves in-flight memory for the reply, or replaces that of a read with an overload error.
+    fn reserve_memory(mut self, service: &Service, op: &str, path: &str) -> Self {
+        let is_read_only = !matches!(op, "put" | "delete" | "batch");
+        match self.reply.body_mut().reserve(service, is_read_only) {
             Ok(()) => self,
             Err(error) => Self::new(error.code, problem::reply(&error, path)),
         }

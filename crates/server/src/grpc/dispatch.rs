@@ -7,6 +7,7 @@ use firn_api::code::Code;
 use firn_service::Caller;
 use firn_service::access::Requirement;
 use firn_service::error::{Error, Result};
+use firn_service::reserved_bytes::ReservedBytes;
 use firn_service::standing::Action;
 use http::Response;
 use http::request::Parts;
@@ -142,10 +143,21 @@ impl GrpcFrontend {
         let received = receive(service, &mut body, body_timeout, code, name, limit).await;
         running.add_client_wait(body.client_wait());
         let received = received?;
+        let budget = frontend.core.store().budget();
+        if matches!(method.op, "batch" | "command") {
+            budget.require_room_for_reply()?;
+        }
         let reply = Self::answer(frontend, parts, received.bytes.clone(), method, running);
-        let reply = reply.await;
+        let mut reply = reply.await;
         // The request message borrowed the received bytes, but the reply does not.
         drop(received);
+        if let CallBody::Message(message) = reply.body_mut() {
+            let reservation = match method.op {
+                "get" | "mget" => budget.reserve_reply(message.len())?,
+                _ => budget.reserve_reply_of_write(message.len()),
+            };
+            *message = ReservedBytes::wrap(std::mem::take(message), reservation);
+        }
         Ok(reply)
     }
 

@@ -160,13 +160,13 @@ fn push_bytes(field: u32, bytes: &[u8], out: &mut Vec<u8>) {
 struct Chunks {
     state: State,
     running: Arc<Request>,
-    /// Memory for a large value in the last message, until the transport asks for the next.
+    /// Memory for the last message, until the transport asks for the next.
     reservation: Option<OwnedSemaphorePermit>,
 }
 
 enum State {
     Rendering(JoinHandle<RenderedChunk<ProtoSink>>),
-    /// The scan has lost a shard, or has no memory for a large value. Its last entries and its cursor were sent.
+    /// The scan has lost a shard, or has no memory. Its last entries and its cursor were sent.
     Failed(Error),
     Done,
 }

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use firn_api::code::Code;
 use firn_api::text::{self, Enc};
 use firn_replica::tasks;
+use firn_service::budget::UNCOUNTED_BUFFER_BYTES;
 use firn_service::error::{Error, Result};
 use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeScan, Sink};
@@ -241,14 +242,26 @@ impl ReplyBody {
         }
     }
 
-    /// Reserves in-flight memory for the bytes already rendered. A streamed range reserves for each large value.
-    pub(crate) fn reserve(&mut self, service: &Core) -> Result<()> {
+    /// Reserves in-flight memory for the bytes already rendered. A streamed range reserves its own.
+    ///
+    /// # Errors
+    /// There is no room, and the request `is_read_only`.
+    #[inline]
+    pub(crate) fn reserve(&mut self, service: &Core, is_read_only: bool) -> Result<()> {
         let bytes = match &self.kind {
             Kind::Full(bytes) => bytes.len(),
             Kind::Chunks(chunks) => chunks.ready_bytes(),
             Kind::Stream(_) | Kind::Task(_) => 0,
         };
-        self.reservation = service.store().budget().reserve_reply(bytes)?;
+        if bytes <= UNCOUNTED_BUFFER_BYTES {
+            return Ok(());
+        }
+        let budget = service.store().budget();
+        self.reservation = if is_read_only {
+            budget.reserve_reply(bytes)?
+        } else {
+            budget.reserve_reply_of_write(bytes)
+        };
         Ok(())
     }
 
@@ -348,7 +361,7 @@ impl JsonSink {
     /// One object per line.
     pub(crate) fn lines(enc: Enc) -> Self {
         Self {
-            out: Vec::with_capacity(CHUNK_BYTES + 4096),
+            out: Vec::new(),
             enc,
             separator: b'\n',
             first: false,

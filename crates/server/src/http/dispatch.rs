@@ -73,7 +73,10 @@ impl RequestHandler {
         let (admitted, bucket) = rate::admit(&self.service, parts.uri.path(), &client);
         let store = self.core.shards().router.store_name();
         let mut is_misrouted = false;
-        let admitted = routing::check_store(&parts.headers, store.as_deref()).and(admitted);
+        let mut admitted = routing::check_store(&parts.headers, store.as_deref()).and(admitted);
+        if matches!(target, Some(Target::Batch { .. } | Target::Command { .. })) {
+            admitted = admitted.and(self.core.store().budget().require_room_for_reply());
+        }
         let answer = match admitted {
             Ok(()) => {
                 let is_misrouted = store.is_some().then_some(&mut is_misrouted);
@@ -90,11 +93,11 @@ impl RequestHandler {
             Err(refused) => Err(refused),
         };
         let answer = answer.and_then(|mut reply| {
-            // A command's reply may hold the only copy of data that it removed, so it must not be rejected for memory.
-            let is_command = matches!(target, Some(Target::Command { .. }));
             // hyper omits the body of a HEAD reply.
-            if parts.method != Method::HEAD && !is_command {
-                reply.body_mut().reserve(&self.service)?;
+            if parts.method != Method::HEAD {
+                let is_read_only =
+                    parts.method == Method::GET || matches!(target, Some(Target::Mget { .. }));
+                reply.body_mut().reserve(&self.service, is_read_only)?;
             }
             Ok(reply)
         });

@@ -34,9 +34,11 @@ use std::time::Duration;
 
 use firn_service::Core;
 use firn_service::access::rate_limit::Client;
+use firn_service::budget::UNCOUNTED_BUFFER_BYTES;
 use firn_service::request::watch::Transport;
 use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep};
 
 use crate::config::Timeouts;
@@ -224,6 +226,8 @@ pub struct TimeoutStream {
     /// The last bytes that were read.
     last: [u8; 4],
     multiplexed: bool,
+    /// The right to long reads.
+    large_buffers: Option<OwnedSemaphorePermit>,
 }
 
 /// The read timeout. The deadline changes with every request, so for speed the timer is normally reset only when it
@@ -302,6 +306,7 @@ impl TimeoutStream {
             first: Vec::new(),
             last: [0; 4],
             multiplexed: false,
+            large_buffers: None,
         }
     }
 
@@ -329,6 +334,27 @@ impl TimeoutStream {
         }
         self.first = seen;
         Ok(protocol)
+    }
+
+    /// hyper doubles the buffer of an HTTP/1 connection after each read that fills it, and never frees it.
+    fn may_read_long(&mut self) -> bool {
+        if self.multiplexed {
+            return true;
+        }
+        if self.large_buffers.is_none() {
+            self.large_buffers = self.core.store().budget().try_large_buffers();
+        }
+        self.large_buffers.is_some()
+    }
+
+    #[inline]
+    fn poll_input(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.input_buffer.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(cx, buf);
+        }
+        self.input_buffer
+            .take(buf.remaining(), |bytes| buf.put_slice(bytes));
+        Poll::Ready(Ok(()))
     }
 
     fn poll_read_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -439,12 +465,14 @@ impl AsyncRead for TimeoutStream {
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
-        let read = if self.input_buffer.is_empty() {
-            Pin::new(&mut self.stream).poll_read(cx, buf)
+        let read = if buf.remaining() < UNCOUNTED_BUFFER_BYTES || self.may_read_long() {
+            self.poll_input(cx, buf)
         } else {
-            self.input_buffer
-                .take(buf.remaining(), |bytes| buf.put_slice(bytes));
-            Poll::Ready(Ok(()))
+            let mut short = ReadBuf::new(buf.initialize_unfilled_to(UNCOUNTED_BUFFER_BYTES - 1));
+            let read = self.poll_input(cx, &mut short);
+            let count = short.filled().len();
+            buf.advance(count);
+            read
         };
         match read {
             Poll::Ready(done) => {

@@ -355,6 +355,7 @@ async fn identify_and_start(
         timing: config.timing(),
         log_bytes: config.cluster_log_bytes,
         request_timeout: config.request_timeout,
+        queue_bytes: config.max_queue_bytes().min(defaults.queue_bytes as u64) as usize,
         write_delay: config.write_delay,
         comparison_interval: config.cluster_check_interval,
         comparison_rate: config.cluster_check_rate,

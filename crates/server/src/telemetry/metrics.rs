@@ -848,6 +848,9 @@ impl Collector for EngineCollector {
         let help = "Further RESP clients that can send or run a command of medium size without using that limit";
         to.encode_descriptor("free_allowances", help, None, MetricType::Gauge)?
             .encode_gauge(&(self.core.store().budget().free_allowances() as u64))?;
+        let help = "Buffers of connections and replies of medium size, in a pool as large as limits.inflight_bytes";
+        to.encode_descriptor("client_buffer_bytes", help, None, MetricType::Gauge)?
+            .encode_gauge(&(self.core.store().budget().buffer_bytes() as u64))?;
         tables::encode(&mut to, self.core.store().budget().tables())?;
 
         let help = "Snapshots kept for further pages of ranges";

@@ -133,8 +133,10 @@ impl Publisher {
                 for &message in messages {
                     let call = wire::encode_published(message);
                     // A broadcast is best effort, and may wait for a slow node.
-                    if let Some(reserved) = self.store.budget().reserve_message(call.len()) {
-                        node.broadcast(&ReservedBytes::wrap(call.into(), Some(reserved)));
+                    let reserved = self.store.budget().reserve_buffer(call.len());
+                    match reserved {
+                        Ok(reserved) => node.broadcast(&ReservedBytes::wrap(call.into(), reserved)),
+                        Err(error) => tracing::warn!(%error, "a published message was not relayed"),
                     }
                 }
                 self.publish_to_other_shards(messages).await;

@@ -10,6 +10,7 @@
 //! | `scan` | a scan in progress |
 //! | `reader` | opens scans |
 
+mod memory;
 mod query;
 mod reader;
 mod scan;

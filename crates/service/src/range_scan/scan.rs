@@ -25,6 +25,7 @@ use firn_store::store::overdue::{MAX_EXPIRY_WAIT, ReadTime};
 use firn_store::store::read::CollectionSnapshot;
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::range_scan::memory::ScanMemory;
 use crate::range_scan::query::RangeQuery;
 use crate::range_scan::snapshots::OpenSnapshot;
 
@@ -43,6 +44,10 @@ pub trait Sink: Send + 'static {
     /// Whether a keys-only scan must look up [`EntryRef::kind`], which costs a read for each collection.
     fn needs_types(&self) -> bool {
         false
+    }
+    /// Whether the entries count against the budget. A task of the server must not fail because clients have used it up.
+    fn is_for_client(&self) -> bool {
+        true
     }
     /// Whether a large collection may come as several entries, one for each of its parts. Only for streams.
     fn takes_parts(&self) -> bool {
@@ -140,8 +145,7 @@ pub struct RangeScan<S> {
     next_cursor: Option<String>,
     /// Set if a logged-in user streams the range. The user's permission is checked before each chunk.
     pub(super) permit: Option<Permit>,
-    /// Memory for the last chunk of a stream, if a large value has made it exceed its size.
-    reservation: Option<OwnedSemaphorePermit>,
+    memory: ScanMemory,
 }
 
 impl<S> std::fmt::Debug for RangeScan<S> {
@@ -157,6 +161,7 @@ impl<S: Sink> RangeScan<S> {
     /// A scan that has no source yet.
     pub(super) fn new(store: &Arc<Store>, query: RangeQuery, bounds: Bounds, sink: S) -> Self {
         Self {
+            memory: ScanMemory::new(sink.is_for_client()),
             sink,
             store: Arc::clone(store),
             bounds,
@@ -173,7 +178,6 @@ impl<S: Sink> RangeScan<S> {
             unfinished: None,
             next_cursor: None,
             permit: None,
-            reservation: None,
             query,
         }
     }
@@ -251,9 +255,9 @@ impl<S: Sink> RangeScan<S> {
         gate.scope(|| self.fill_from_source(chunk_bytes))
     }
 
-    /// Takes the memory that the last chunk has reserved for a large value. Keep it until the chunk is sent.
+    /// Takes the memory that the last chunk has reserved. Keep it until the chunk is sent.
     pub fn take_reservation(&mut self) -> Option<OwnedSemaphorePermit> {
-        self.reservation.take()
+        self.memory.take_for_chunk(self.is_done())
     }
 
     /// Like [`RangeScan::fill`], for any scan and without blocking. Returns the scan and the result.
@@ -404,18 +408,16 @@ impl<S: Sink> RangeScan<S> {
                 self.has_more = true;
                 return self.end();
             }
-            if bytes > chunk_bytes as u64 {
-                // This entry ends the chunk. Free an earlier reservation that the caller has not taken.
-                self.reservation = None;
-                match self.store.budget().reserve_chunk(bytes) {
-                    Ok(reservation) => self.reservation = Some(reservation),
-                    Err(error) => {
-                        self.next_cursor = self.cursor();
-                        return Err(error);
-                    }
-                }
-            }
             if !self.query.count_only {
+                let held_bytes = self.sink.waiting_bytes();
+                let budget = self.store.budget();
+                if let Err(error) =
+                    self.memory
+                        .reserve(budget, held_bytes, bytes as usize, chunk_bytes)
+                {
+                    self.next_cursor = self.cursor();
+                    return Err(error);
+                }
                 self.sink.entry(entry)?;
             }
             self.bytes_left = self.bytes_left.saturating_sub(bytes);

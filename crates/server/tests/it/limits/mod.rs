@@ -1,5 +1,6 @@
 //! Limits on memory, on rates and on slow clients.
 
+mod buffers;
 mod memory;
 mod rate;
 pub(crate) mod slow_clients;

@@ -1,0 +1,116 @@
+//! The pool for buffers that each of thousands of connections may want at once.
+//!
+//! | Use | While the pool is less full than | Otherwise |
+//! |---|---|---|
+//! | large buffers that a connection keeps for speed | a quarter | it uses small ones |
+//! | medium replies, streamed ranges, and what a stalled client holds | three quarters | half of the requests' part serves |
+//! | replies to writes that fit nowhere else | all | such writes are refused beforehand |
+
+use std::sync::Arc;
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::Budget;
+use crate::error::Result;
+
+/// A buffer up to this size is not counted, so that other clients cannot make a small request fail.
+pub const UNCOUNTED_BUFFER_BYTES: usize = 16 << 10;
+/// What a connection with large buffers keeps between its requests, at most.
+const LARGE_BUFFERS_BYTES: usize = 512 << 10;
+/// A reply that fits nowhere takes at most this part of the pool, so that one slow client stops no writes.
+const OVERFLOW_DIVISOR: usize = 16;
+
+impl Budget {
+    /// The bytes of the pool that are in use.
+    pub fn buffer_bytes(&self) -> usize {
+        self.tables().limit_bytes() - self.0.buffers.available_permits()
+    }
+
+    /// Takes `bytes`, unless more than `quarters` of the pool would then be in use.
+    fn take_buffer(&self, bytes: usize, quarters: usize) -> Option<OwnedSemaphorePermit> {
+        if self.buffer_bytes() + bytes > self.tables().limit_bytes().div_ceil(4) * quarters {
+            return None;
+        }
+        let amount = u32::try_from(bytes).ok()?;
+        let pool = Arc::clone(&self.0.buffers);
+        pool.try_acquire_many_owned(amount).ok()
+    }
+
+    /// The right of a connection to keep large buffers, if there is room.
+    pub fn try_large_buffers(&self) -> Option<OwnedSemaphorePermit> {
+        self.take_buffer(LARGE_BUFFERS_BYTES, 1)
+    }
+
+    /// Reserves a buffer that may have to wait for a client. Returns `None` for a small one.
+    ///
+    /// # Errors
+    /// Overloaded, if there is no room.
+    #[inline]
+    pub fn reserve_buffer(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>> {
+        if bytes <= UNCOUNTED_BUFFER_BYTES {
+            return Ok(None);
+        }
+        self.reserve_counted_buffer(bytes).map(Some)
+    }
+
+    fn reserve_counted_buffer(&self, bytes: usize) -> Result<OwnedSemaphorePermit> {
+        match self.take_buffer(bytes, 3) {
+            Some(permit) => Ok(permit),
+            None if self.fits_in_half(bytes) => self.reserve_body(bytes),
+            None => Err(self.exhausted()),
+        }
+    }
+
+    /// Call this before a write that may have a large reply.
+    ///
+    /// # Errors
+    /// Overloaded, while the unsent replies of such writes fill the pool.
+    #[inline]
+    pub fn require_room_for_reply(&self) -> Result<()> {
+        if self.0.buffers.available_permits() == 0 {
+            return Err(self.exhausted());
+        }
+        Ok(())
+    }
+
+    /// Like [`Budget::reserve_reply`], after a write. An error would tell its client that nothing was written.
+    #[inline]
+    pub fn reserve_reply_of_write(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        self.reserve_reply(bytes).unwrap_or_else(|_| {
+            let most = self.tables().limit_bytes() / OVERFLOW_DIVISOR;
+            let free = self.0.buffers.available_permits();
+            self.take_buffer(bytes.min(most).min(free), 4)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter::from_fn;
+
+    use firn_api::limits::Limits;
+
+    use super::*;
+
+    #[test]
+    fn each_use_leaves_room_for_the_more_important_ones() {
+        const MIB: usize = 1 << 20;
+        let budget = Budget::new(&Limits {
+            inflight_bytes: 16 << 20,
+            ..Limits::default()
+        });
+        let large: Vec<_> = from_fn(|| budget.try_large_buffers()).collect();
+        assert_eq!(budget.buffer_bytes(), 4 * MIB);
+        let medium: Vec<_> = from_fn(|| budget.reserve_reply(32 << 10).ok()).collect();
+        assert_eq!(budget.buffer_bytes(), 12 * MIB);
+        let body = budget.reserve_body(8 * MIB).unwrap();
+        assert!(budget.reserve_reply(UNCOUNTED_BUFFER_BYTES).is_ok());
+        let mut written = Vec::new();
+        while budget.require_room_for_reply().is_ok() {
+            written.push(budget.reserve_reply_of_write(5 * MIB).unwrap());
+        }
+        assert_eq!(written.len(), 4);
+        drop((large, medium, body, written));
+        assert_eq!((budget.buffer_bytes(), budget.used_bytes()), (0, 0));
+    }
+}
