@@ -24,7 +24,7 @@ pub enum ReadLevel {
     Lease,
     /// Reads local state, which may lack recent writes.
     Stale,
-    /// Linearizable for data that never expires. Periodic tasks use it, so that they do not keep an idle cluster writing.
+    /// Linearizable for data that never expires. Periodic tasks use it, so that an idle cluster writes nothing.
     Metadata,
 }
 

@@ -45,7 +45,7 @@ pub trait Sink: Send + 'static {
     fn needs_types(&self) -> bool {
         false
     }
-    /// Whether the entries count against the budget. A task of the server must not fail because clients have used it up.
+    /// Whether the entries count against the budget. A task of the server must not fail because of clients.
     fn is_for_client(&self) -> bool {
         true
     }

@@ -3,7 +3,7 @@
 //! | Use | While the pool is less full than | Otherwise |
 //! |---|---|---|
 //! | large buffers that a connection keeps for speed | a quarter | it uses small ones |
-//! | medium replies, streamed ranges, and what a stalled client holds | three quarters | half of the requests' part serves |
+//! | medium replies, streamed ranges, what stalled clients hold | three quarters | half of the limit serves |
 //! | replies to writes that fit nowhere else | all | such writes are refused beforehand |
 
 use std::sync::Arc;
