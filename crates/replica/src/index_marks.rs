@@ -68,6 +68,12 @@ pub fn read_mark(mark: &[u8]) -> Option<(NamespaceId, &[u8])> {
     Some((NamespaceId(u32::from_be_bytes(*id)), key))
 }
 
+/// The last version before a row of the queue was written. Zero if its key is damaged.
+pub fn version_of_row(key: &[u8]) -> SeqNo {
+    let version = key.get(1..).and_then(<[u8]>::first_chunk);
+    SeqNo(version.copied().map_or(0, u64::from_be_bytes))
+}
+
 /// What a write has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark<'a> {
@@ -118,6 +124,26 @@ fn add_mark(operation: &Operation<'_>, rows: &mut Vec<Vec<u8>>) {
         put_bytes(&mut row, key);
     }
     rows.push(row);
+}
+
+#[inline]
+fn is_under(prefix: &[u8], key: &[u8]) -> bool {
+    // Most keys differ in their first bytes, for which a call of `memcmp` would take longer.
+    prefix.iter().zip(key).all(|(a, b)| a == b)
+        && (prefix.len()..=MAX_KEY_BYTES).contains(&key.len())
+}
+
+fn is_under_any(prefixes: &[Vec<u8>], key: &[u8]) -> bool {
+    let passed = prefixes.partition_point(|prefix| prefix.iter().le(key));
+    prefixes[..passed]
+        .last()
+        .is_some_and(|prefix| is_under(prefix, key))
+}
+
+fn meets_range(prefixes: &[Vec<u8>], start: &[u8], end: &[u8]) -> bool {
+    prefixes
+        .iter()
+        .any(|prefix| start.starts_with(prefix) || (start..end).contains(&&prefix[..]))
 }
 
 /// Which writes get marks.
@@ -196,30 +222,40 @@ impl Coverage {
         Some(Self::from_bytes(first.value).unwrap_or_default())
     }
 
-    #[inline]
+    #[inline(always)]
     fn covers(&self, operation: &Operation<'_>) -> bool {
-        let Some((_, prefixes)) = self
-            .prefixes
-            .iter()
-            .find(|(id, _)| *id == operation.namespace)
-        else {
+        let Operation {
+            kind,
+            namespace,
+            key,
+            value,
+        } = *operation;
+        let Some((_, prefixes)) = self.prefixes.iter().find(|(id, _)| *id == namespace) else {
             return false;
         };
-        let key = operation.key;
-        if operation.kind == Kind::RangeDelete {
-            return prefixes.iter().any(|prefix| {
-                key.starts_with(prefix) || (key..operation.value).contains(&&prefix[..])
-            });
+        match &prefixes[..] {
+            all if kind == Kind::RangeDelete => meets_range(all, key, value),
+            [only] => is_under(only, key),
+            all => is_under_any(all, key),
         }
-        let candidate = match &prefixes[..] {
-            [only] => Some(only),
-            all => all[..all.partition_point(|prefix| prefix.iter().le(key))].last(),
-        };
-        // Most keys differ in their first bytes, for which a call of `memcmp` would take longer.
-        candidate.is_some_and(|prefix| {
-            prefix.iter().zip(key).all(|(a, b)| a == b)
-                && (prefix.len()..=MAX_KEY_BYTES).contains(&key.len())
-        })
+    }
+
+    /// Whether a batch surely gets no [marks](Self::mark).
+    #[inline]
+    pub fn ignores(&self, db: &Db, batch: &WriteBatch, may_be_typed: bool) -> bool {
+        if may_be_typed && !self.ends_legacy && db.namespace(ENTRIES).is_ok() {
+            return false;
+        }
+        if self.prefixes.is_empty() {
+            return true;
+        }
+        let mut operations = batch.operations();
+        while let Some(Ok(operation)) = operations.next() {
+            if self.covers(&operation) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Whether a write with these conditions needs legacy marks. `id_of` finds a namespace.
@@ -252,14 +288,10 @@ impl Coverage {
     }
 
     /// Appends the marks of a batch for a database that has its own log. Returns the number of new operations.
-    #[inline]
     pub fn mark(&self, db: &Db, batch: &mut WriteBatch, may_be_typed: bool) -> Result<u64> {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
         let id_of = |name: &str| db.namespace(name).ok().map(|it| it.id());
         let needs_legacy = may_be_typed && self.needs_legacy_marks(batch.requirements(), &id_of);
-        if self.prefixes.is_empty() && !needs_legacy {
-            return Ok(0);
-        }
         let Ok(reader) = BatchReader::new(batch.seal(SeqNo::ZERO)) else {
             return Ok(0);
         };

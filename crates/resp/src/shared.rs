@@ -283,29 +283,31 @@ impl Shared {
             }
             _ => (&self.pipelines, "pipeline"),
         };
+        let mut ok = 0;
+        let mut bad = 0;
+        for calls in &*counts {
+            let row = usize::from(calls.row);
+            let [successes, failures] = &self.counters[row];
+            let counter_of = |code| self.telemetry.requests(self.names[row], code);
+            if calls.ok > 0 {
+                ok += u64::from(calls.ok);
+                successes
+                    .get_or_init(|| counter_of("ok"))
+                    .inc_by(calls.ok.into());
+            }
+            if calls.bad > 0 {
+                bad += u64::from(calls.bad);
+                failures
+                    .get_or_init(|| counter_of("error"))
+                    .inc_by(calls.bad.into());
+            }
+        }
+        counts.clear();
         if let Some(elapsed) = elapsed {
             histogram
                 .get_or_init(|| self.telemetry.durations(op))
                 .observe(elapsed.as_secs_f64());
-            let sum =
-                |of: fn(&CallStats) -> u32| counts.iter().map(|calls| u64::from(of(calls))).sum();
-            self.telemetry
-                .record_history(sum(|calls| calls.ok), sum(|calls| calls.bad), elapsed);
-        }
-        for calls in counts.drain(..) {
-            let row = usize::from(calls.row);
-            let ok = calls.ok;
-            let bad = calls.bad;
-            let counters = &self.counters[row];
-            let name = self.names[row];
-            for (amount, counter, code) in [(ok, &counters[0], "ok"), (bad, &counters[1], "error")]
-            {
-                if amount > 0 {
-                    counter
-                        .get_or_init(|| self.telemetry.requests(name, code))
-                        .inc_by(u64::from(amount));
-                }
-            }
+            self.telemetry.record_history(ok, bad, elapsed);
         }
     }
 

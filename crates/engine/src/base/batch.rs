@@ -550,7 +550,9 @@ impl WriteBatch {
     }
 
     /// The operations, in order.
-    pub(crate) fn operations(&self) -> Operations<'_> {
+    #[doc(hidden)]
+    #[inline]
+    pub fn operations(&self) -> Operations<'_> {
         Operations {
             rest: codec::Reader::new(&self.encoded[HEADER_BYTES..]),
             left: self.count,
@@ -690,7 +692,62 @@ impl<'a> Operations<'a> {
 impl<'a> Iterator for Operations<'a> {
     type Item = std::result::Result<Operation<'a>, &'static str>;
 
+    // A call would cost more than the decoding.
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
+        if self.left == 0 && self.rest.is_empty() {
+            return None;
+        }
+        if self.left > 0
+            && let Some((operation, rest)) = split_small(self.rest.rest())
+        {
+            self.left -= 1;
+            self.rest = codec::Reader::new(rest);
+            return Some(Ok(operation));
+        }
+        self.next_of_any_size()
+    }
+}
+
+/// Decodes a valid put or delete whose key is below 128 bytes, and whose value is below 16 KiB.
+#[inline(always)]
+fn split_small(bytes: &[u8]) -> Option<(Operation<'_>, &[u8])> {
+    /// The bit of a varint's byte that says that another follows.
+    const MORE: u8 = 0x80;
+    let [kind, namespace @ ..MORE, key_len @ ..MORE, rest @ ..] = bytes else {
+        return None;
+    };
+    let kind = Kind::from_u8(*kind)?;
+    let (key, rest) = rest.split_at_checked(usize::from(*key_len))?;
+    let (value_len, rest) = match rest {
+        _ if kind == Kind::Delete => (0, rest),
+        [len @ ..MORE, rest @ ..] => (usize::from(*len), rest),
+        [low, high @ 1..MORE, rest @ ..] => {
+            (usize::from(low & !MORE) | usize::from(*high) << 7, rest)
+        }
+        _ => return None,
+    };
+    match kind {
+        Kind::Put | Kind::PutTyped | Kind::Delete => {}
+        Kind::PutExpiring | Kind::PutTypedExpiring if value_len >= size_of::<u64>() => {}
+        _ => return None,
+    }
+    let (value, rest) = rest.split_at_checked(value_len)?;
+    let namespace = NamespaceId((*namespace).into());
+    Some((
+        Operation {
+            kind,
+            namespace,
+            key,
+            value,
+        },
+        rest,
+    ))
+}
+
+impl Operations<'_> {
+    #[inline(never)]
+    fn next_of_any_size(&mut self) -> Option<<Self as Iterator>::Item> {
         if self.left == 0 {
             if self.rest.is_empty() {
                 return None;
@@ -828,6 +885,26 @@ mod tests {
         assert_eq!(batch.encoded_len(), 8);
         batch.put(NS, &long[1..], b"").unwrap();
         assert_eq!(batch.len(), 1);
+    }
+
+    #[test]
+    fn small_operations_are_decoded_like_all_others() {
+        for value_len in [0, 7, 8, 127, 128, 16_383, 16_384] {
+            let mut batch = WriteBatch::new();
+            batch
+                .put(NamespaceId(1), b"k", &vec![1; value_len])
+                .unwrap();
+            for (at, byte) in (0..6).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+                let mut bytes = [&batch.encoded[HEADER_BYTES..], &[0]].concat();
+                bytes[at] = byte;
+                let mut quick = Operations::resume(&bytes, (bytes.len(), 1));
+                let mut general = quick.clone();
+                for _ in 0..3 {
+                    assert_eq!(quick.next(), general.next_of_any_size());
+                    assert_eq!(quick.left(), general.left());
+                }
+            }
+        }
     }
 
     proptest! {

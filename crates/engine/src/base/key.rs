@@ -104,6 +104,7 @@ pub enum Kind {
 
 impl Kind {
     /// The kind with this stored value.
+    #[inline]
     pub const fn from_u8(byte: u8) -> Option<Self> {
         Some(match byte {
             0 => Self::Delete,

@@ -1,9 +1,28 @@
 //! What a step does about the indexes of the keys that it has changed.
 
+use firn_store::txn::write_set::WriteSet;
+
 use crate::context::Context;
 use crate::error::{CommandResult, read_or_stop};
 
 impl Context {
+    #[inline(never)]
+    fn count_marks(&self, writes: &WriteSet) {
+        let redis = self.redis();
+        let is_covered = |namespace, key| {
+            redis
+                .indexes
+                .lock()
+                .all
+                .iter()
+                .any(|index| index.covers(namespace, key))
+        };
+        let covered = writes
+            .typed_or_deleted()
+            .filter(|(ns, key, _)| is_covered(ns.name(), key));
+        redis.index_pace.record_marked(covered.count());
+    }
+
     /// Call this at the end of a step.
     #[inline]
     pub(crate) fn update_indexes(&mut self) -> CommandResult {
@@ -11,20 +30,8 @@ impl Context {
         let Some(writes) = &txn.write_set else {
             return Ok(());
         };
-        let redis = self.redis();
-        if redis.index_pace.is_on() {
-            let is_covered = |namespace, key| {
-                redis
-                    .indexes
-                    .lock()
-                    .all
-                    .iter()
-                    .any(|index| index.covers(namespace, key))
-            };
-            let covered = writes
-                .typed_or_deleted()
-                .filter(|(ns, key, _)| is_covered(ns.name(), key));
-            redis.index_pace.record_marked(covered.count());
+        if self.redis().index_pace.is_on() {
+            self.count_marks(writes);
         }
         // Writes over shards get legacy marks instead of entries.
         if txn.shard_reads.is_some() || txn.is_spread {

@@ -76,7 +76,7 @@ const OVERFLOW: &str = "ERR the requests behind this blocked command exceed limi
                         sending that much";
 
 impl Socket {
-    /// Drains the mailbox. Call this on every poll, because a wakeup consumes the registered waker.
+    /// Drains the mailbox. Call this before every wait, because a wakeup consumes the registered waker.
     pub(super) fn poll_mailbox(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while let Poll::Ready(received) = self.inbox.poll_recv(cx) {
             match received {
@@ -111,8 +111,14 @@ impl Socket {
         let mut timer = (!idle.is_zero()).then(|| Box::pin(tokio::time::sleep(idle)));
         self.client.record_idle(true);
         while session.check_login() {
+            let mut has_waited = false;
             let read = poll_fn(|cx| {
-                self.poll_mailbox(cx)?;
+                // Most wakeups bring input, and then an empty mailbox needs no waker.
+                let skips_mailbox = has_waited && self.inbox.is_empty();
+                has_waited = !skips_mailbox;
+                if !skips_mailbox {
+                    self.poll_mailbox(cx)?;
+                }
                 if !self.messages.is_empty() {
                     return Poll::Ready(Ok(None));
                 }
@@ -128,6 +134,11 @@ impl Socket {
                 }
                 if let Poll::Ready(read) = pin!(self.stream.read_buf(buffer)).poll(cx) {
                     return Poll::Ready(read.map(Some));
+                }
+                if skips_mailbox {
+                    // The next poll registers it.
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
                 }
                 if self.shutting_down {
                     return Poll::Ready(Ok(Some(0)));
@@ -192,6 +203,9 @@ impl Socket {
         self.timeouts.write = time_limit;
         session.out.bytes.clear();
         session.release_replies();
+        if self.messages.is_empty() {
+            return Ok(());
+        }
         self.send_messages(session).await
     }
 

@@ -15,6 +15,7 @@ use crate::dialect::{
 };
 use crate::http::body::Upload;
 use crate::http::request::Request;
+use crate::http::route::Target;
 use crate::http::{Reply, RequestHandler, coding, discard_body, problem, rate};
 use crate::net::timeouts::Activity;
 
@@ -57,7 +58,7 @@ impl DialectHandler {
         let admitted = if self.dialect.is_health(parts.uri.path()) {
             Ok(())
         } else {
-            rate::admit(&frontend.service, parts.uri.path(), &client).0
+            rate::admit(&frontend.service, Target::parse(parts.uri.path()), &client).0
         };
         let is_metrics = parts.uri.path() == "/metrics" && !frontend.has_open_metrics;
         let is_open = self.dialect.is_health(parts.uri.path()) && !is_metrics;

@@ -70,7 +70,7 @@ impl RequestHandler {
         let client = activity.client();
         let running = Request::begin(core, metrics, activity, "http", slow, parts.uri.clone());
         let target = Target::parse(parts.uri.path());
-        let (admitted, bucket) = rate::admit(&self.service, parts.uri.path(), &client);
+        let (admitted, bucket) = rate::admit(&self.service, target, &client);
         let store = self.core.shards().router.store_name();
         let mut is_misrouted = false;
         let mut admitted = routing::check_store(&parts.headers, store.as_deref()).and(admitted);
@@ -361,7 +361,10 @@ impl RequestHandler {
 /// Handles `?redirect=1`: redirects the client to the leader instead of forwarding the request. For a key of a sharded
 /// store, that is the leader of the key's shard.
 fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Result<Option<Reply>> {
-    let mut pairs = parts.uri.query().unwrap_or_default().split('&');
+    let Some(query) = parts.uri.query() else {
+        return Ok(None);
+    };
+    let mut pairs = query.split('&');
     let value = pairs
         .clone()
         .filter_map(|pair| pair.strip_prefix("redirect"))

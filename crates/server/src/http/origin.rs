@@ -56,11 +56,8 @@ fn text(parts: &Parts, name: HeaderName) -> Result<Option<&str>> {
     if second.is_some() {
         return Err(Error::invalid(format!("{name} is given twice")));
     }
-    let read = |value: &'_ http::HeaderValue| value.to_str().is_ok();
-    match first {
-        Some(value) if !read(value) => Err(Error::invalid(format!("{name} is not text"))),
-        _ => Ok(first.and_then(|value| value.to_str().ok())),
-    }
+    let text = first.map(http::HeaderValue::to_str).transpose();
+    text.map_err(|_| Error::invalid(format!("{name} is not text")))
 }
 
 fn is_local(host: &str) -> bool {

@@ -20,11 +20,11 @@ const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy"
 /// Applies the rate limit to a request from `client`. Health checks and metrics are exempt.
 pub(crate) fn admit(
     service: &Core,
-    path: &str,
+    target: Option<Target<'_>>,
     client: &Client,
 ) -> (Result<()>, Option<BucketState>) {
     if matches!(
-        Target::parse(path),
+        target,
         Some(Target::Livez | Target::Readyz | Target::Metrics)
     ) {
         return (Ok(()), None);

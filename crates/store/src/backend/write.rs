@@ -276,7 +276,7 @@ fn try_write<T>(write: impl FnOnce() -> Result<T>) -> Option<Result<T>> {
 }
 
 /// Submits a batch with its index marks, of which the caller sees nothing. In a cluster the state machine adds them.
-#[inline]
+#[inline(always)]
 fn submit_marked(
     db: &Db,
     last_sync: &AtomicU64,
@@ -285,26 +285,45 @@ fn submit_marked(
     mode: WriteMode,
 ) -> Result<firn_engine::Ticket> {
     let is_synced = mode.durability == Durability::Sync && !batch.is_empty();
-    let options = options(mode.durability);
-    let unmarked = batch.savepoint();
     let coverage = marking.read();
-    let ticket = coverage
-        .mark(db, &mut batch.0, mode.is_optimistic)
-        .and_then(|marks| {
-            let ticket = if mode.is_optimistic {
-                db.submit_optimistic(&mut batch.0, &options, mode.holds_at)?
-            } else {
-                db.submit_reusing(&mut batch.0, &options)?
-            };
-            Ok(ticket.without_last(marks))
-        });
+    let ticket = if coverage.ignores(db, &batch.0, mode.is_optimistic) {
+        submit_as_it_is(db, batch, &mode)?
+    } else {
+        submit_with_marks(db, &coverage, batch, &mode)?
+    };
     drop(coverage);
-    batch.rollback_to(unmarked);
-    let ticket = ticket?;
     if is_synced {
         last_sync.fetch_max(ticket.commit().last.0, Ordering::Release);
     }
     Ok(ticket)
+}
+
+#[inline]
+fn submit_as_it_is(
+    db: &Db,
+    batch: &mut Batch,
+    mode: &WriteMode,
+) -> firn_engine::Result<firn_engine::Ticket> {
+    let options = options(mode.durability);
+    if mode.is_optimistic {
+        db.submit_optimistic(&mut batch.0, &options, mode.holds_at)
+    } else {
+        db.submit_reusing(&mut batch.0, &options)
+    }
+}
+
+#[inline(never)]
+fn submit_with_marks(
+    db: &Db,
+    coverage: &Coverage,
+    batch: &mut Batch,
+    mode: &WriteMode,
+) -> firn_engine::Result<firn_engine::Ticket> {
+    let unmarked = batch.savepoint();
+    let marks = coverage.mark(db, &mut batch.0, mode.is_optimistic);
+    let ticket = marks.and_then(|marks| Ok(submit_as_it_is(db, batch, mode)?.without_last(marks)));
+    batch.rollback_to(unmarked);
+    ticket
 }
 
 fn append(
