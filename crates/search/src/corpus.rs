@@ -91,7 +91,7 @@ pub trait Corpus: Rows {
     fn unindexed(&self) -> Result<Vec<Box<dyn Scan>>>;
 
     /// What a key holds, unless it is not a document of the index. Of a hash it reads the `fields`, which are in order,
-    /// or else all of them.
+    /// or else all of them. With `fields`, a JSON document may have only what the paths of the schema find.
     fn read(&self, key: &[u8], fields: Option<&[&[u8]]>) -> Result<Option<Content>>;
 
     /// The encoded [state](crate::stored::State) of the index. `None` if that has format version 8.

@@ -26,7 +26,7 @@ pub struct Field {
 pub enum Content {
     /// The fields of a hash that were asked for.
     Hash(Vec<Field>),
-    /// Valid, compact JSON.
+    /// Valid, compact JSON, or an [excerpt](firn_json::Excerpt) of it.
     Json(Vec<u8>),
 }
 
@@ -148,10 +148,10 @@ impl<'a> Document<'a> {
     ) -> firn_json::Result<Self> {
         let mut invalid = None;
         let mut values = Vec::with_capacity(schema.attributes.len());
-        for attribute in &schema.attributes {
+        for (at, attribute) in schema.attributes.iter().enumerate() {
             let mut expires = false;
             let items = match content {
-                Content::Json(json) => match &attribute.path {
+                Content::Json(json) => match schema.paths.get(at) {
                     Some(path) => items_of_json(attribute, path.select(Value::root(json), meter)?),
                     None => None,
                 },

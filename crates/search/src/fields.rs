@@ -61,12 +61,14 @@ impl Request<'_> {
         })
     }
 
-    /// The fields of a hash that the reply needs, in order. `None` for all.
+    /// The fields of a hash that the reply needs, in order. `None` for the whole document.
     fn needed_fields(&self) -> Option<Vec<&[u8]>> {
         let mut fields = self.schema.fields();
         for (_, source) in &self.returned {
-            if let Source::Field(name) = source {
-                fields.push(name);
+            match source {
+                Source::Field(name) => fields.push(name),
+                Source::Path(_) => return None,
+                _ => {}
             }
         }
         fields.sort_unstable();

@@ -100,7 +100,6 @@ pub struct Attribute {
     pub flags: Vec<&'static str>,
     /// The settings of a vector, with the names and in the order of `FT.INFO`.
     pub settings: Vec<(String, String)>,
-    pub(crate) path: Option<Path>,
 }
 
 /// The definition of an index.
@@ -122,6 +121,8 @@ pub struct Schema {
     pub stop_words: Option<Vec<Vec<u8>>>,
     /// What it covers of each key.
     pub attributes: Vec<Attribute>,
+    /// The path of each attribute, if the keys are JSON documents.
+    pub paths: Vec<Path>,
 }
 
 fn at_most(count: usize, max: usize, what: &str) -> Result<()> {
@@ -224,7 +225,6 @@ impl Attribute {
             kind,
             flags: Vec::new(),
             settings,
-            path: is_json.then(|| parse_path(identifier)).transpose()?,
         };
         while attribute.parse_option(words)? {}
         // As in Redis, which shows that such a value is sorted as it is.
@@ -339,6 +339,7 @@ impl Schema {
             flags: Vec::new(),
             stop_words: None,
             attributes: Vec::new(),
+            paths: Vec::new(),
         };
         while !words.take("SCHEMA") {
             let option = words
@@ -356,6 +357,9 @@ impl Schema {
                     "Duplicate field in schema - {}",
                     shown(&attribute.name)
                 )));
+            }
+            if schema.key_type == KeyType::Json {
+                schema.paths.push(parse_path(identifier)?);
             }
             schema.attributes.push(attribute);
             at_most(schema.attributes.len(), MAX_ATTRIBUTES, "fields")?;

@@ -276,7 +276,12 @@ impl Target {
 
     /// A number that is not above the distance of any of the vectors with these codes.
     pub(crate) fn bound(&self, codes: &[u8]) -> f64 {
-        let codes = codes.chunks_exact(HEADER_BYTES + self.blocks.len() * LANES);
+        let code_bytes = HEADER_BYTES + self.blocks.len() * LANES;
+        // Most documents have one, and cutting them apart takes a division.
+        if codes.len() == code_bytes {
+            return self.bound_of(codes);
+        }
+        let codes = codes.chunks_exact(code_bytes);
         let bounds = codes.map(|code| self.bound_of(code));
         bounds.reduce(f64::min).unwrap_or(f64::NEG_INFINITY)
     }

@@ -270,6 +270,7 @@ async fn maintain_indexes(core: Core, mut phase: watch::Receiver<Phase>, task: T
         delay = MIN_PAUSE;
         if !core.store().backend.is_leader() || !core.redis().has_had_indexes() {
             pace.turn_off();
+            kept = None;
             task.skip();
             continue;
         }

@@ -135,5 +135,7 @@ pub(super) fn delete_some(
         next.is_none()
     })?;
     let next = delete(context, index, keys, BYTES_PER_STEP)?.or(next);
+    let now = context.store().clock().monotonic();
+    context.redis().dropping.record_step(index.id, now);
     Ok(next.map(|key| [&id[..], &key].concat()))
 }

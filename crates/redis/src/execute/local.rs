@@ -105,6 +105,7 @@ impl Redis {
             && !origin.only_resolves
             && self.may_write_indexed_keys(request)
         {
+            self.backlog.count_delayed();
             Box::pin(self.index_pace.wait(origin.max_wait)).await;
         }
         // A scan would otherwise run twice, before and after a read barrier.

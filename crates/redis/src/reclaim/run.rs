@@ -72,6 +72,7 @@ impl Reclaimer {
             if !redis.store.backend.is_leader() {
                 *self.schedule.lock() = Schedule::new();
                 redis.backlog.set_due_since(None);
+                redis.backlog.set_indexes_due_since(None);
                 redis.backlog.set_braking(false);
                 return round;
             }
@@ -86,7 +87,7 @@ impl Reclaimer {
                     false
                 });
             // Writers would wait in vain for a reclaimer that cannot work.
-            let is_behind = redis.backlog.age(redis.store.time_ms()) > MAX_BACKLOG_AGE;
+            let is_behind = redis.backlog.age_of_queues(redis.store.time_ms()) > MAX_BACKLOG_AGE;
             redis.backlog.set_braking(is_gaining && is_behind);
             let schedule = self.schedule.lock();
             round.pause = if is_gaining && (is_behind || schedule.due_since_ms().is_some()) {

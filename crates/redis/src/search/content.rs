@@ -1,6 +1,7 @@
 //! Reads a hash or a document for an index.
 
 use firn_api::code::Code;
+use firn_json::Need;
 use firn_search::legacy::entries::Entries;
 use firn_search::stored::Stored;
 use firn_search::{Content, Field, KeyType, Schema};
@@ -76,7 +77,8 @@ impl Context {
     }
 
     /// What a key of the selected database holds, if it has the schema's type, and its deadline. Of a hash
-    /// it reads the fields with these `names`, or else all, that have not expired by `now_ms`.
+    /// it reads the fields with these `names`, or else all, that have not expired by `now_ms`. With `names`, a
+    /// large JSON document has only what the paths of the schema need.
     pub(crate) fn read_content(
         &mut self,
         schema: &Schema,
@@ -85,7 +87,8 @@ impl Context {
         now_ms: u64,
     ) -> Result<Option<(Content, Option<u64>)>, CommandError> {
         if schema.key_type == KeyType::Json {
-            let found = unless_wrong_type(Document::view(self, key))?;
+            let paths = names.map_or(&[][..], |_| &schema.paths);
+            let found = unless_wrong_type(Document::view_for(self, key, paths, Need::Whole))?;
             return Ok(found.map(|document| {
                 let deadline_ms = document.expiry.map(|expiry| expiry.at_ms);
                 (Content::Json(document.into_text()), deadline_ms)
@@ -214,9 +217,10 @@ impl Context {
         schema: &Schema,
         key: &[u8],
     ) -> Result<Option<Entries>, CommandError> {
+        // The size of the whole JSON text limits the work of its paths.
+        let names = (schema.key_type == KeyType::Hash).then(|| schema.fields());
         // Expired fields count too, so that the entries do not depend on the time.
-        let Some((content, deadline_ms)) =
-            self.read_content(schema, key, Some(&schema.fields()), 0)?
+        let Some((content, deadline_ms)) = self.read_content(schema, key, names.as_deref(), 0)?
         else {
             return Ok(None);
         };

@@ -12,6 +12,7 @@
 //! | `task`, `messages`, `reply` | `FT.SEARCH` and `FT.INFO`, on one store or on each shard |
 //! | `upkeep` | begins and ends generations, and indexes keys |
 //! | `pace`, `on_write` | keep writers from outrunning it |
+//! | `dropping` | spares it the indexes that are being dropped |
 //! | `verify` | compares indexes with their documents |
 //! | `legacy` | the indexes of format version 8 |
 //! | `planted` | deliberate bugs for the seeded test |
@@ -31,6 +32,7 @@
 pub(crate) mod content;
 pub(crate) mod corpus;
 pub(crate) mod definitions;
+pub(crate) mod dropping;
 mod generation;
 pub(crate) mod index;
 pub(crate) mod legacy;

@@ -3,6 +3,8 @@
 //! While the brake is on, each new row in a queue is a debt of `DEBT_PER_ROW` rows, which the reclaimer pays by
 //! removing as many. Commands that write wait while there is a debt. So the backlog shrinks, and nobody waits unless
 //! someone adds to it.
+//!
+//! The upkeep of indexes reports its backlog here too. Its brake slows only the writers of indexed keys.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
@@ -24,6 +26,8 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 pub struct Backlog {
     /// When the oldest waiting row became due, in Unix milliseconds. 0 if none waits.
     due_since_ms: AtomicU64,
+    /// The same for the upkeep of indexes.
+    indexes_due_since_ms: AtomicU64,
     is_braking: AtomicBool,
     debt: AtomicI64,
     paid: Notify,
@@ -31,13 +35,43 @@ pub struct Backlog {
     delayed: AtomicU64,
 }
 
+fn age_of(since_ms: &AtomicU64, now_ms: u64) -> Duration {
+    match since_ms.load(Relaxed) {
+        0 => Duration::ZERO,
+        since_ms => Duration::from_millis(now_ms.saturating_sub(since_ms)),
+    }
+}
+
 impl Backlog {
-    /// For how long the oldest waiting row has been due.
+    /// For how long the oldest waiting row has been due, also in indexes.
     pub fn age(&self, now_ms: u64) -> Duration {
-        match self.due_since_ms.load(Relaxed) {
-            0 => Duration::ZERO,
-            since_ms => Duration::from_millis(now_ms.saturating_sub(since_ms)),
+        age_of(&self.indexes_due_since_ms, now_ms).max(self.age_of_queues(now_ms))
+    }
+
+    /// The same in the reclaimer's own queues.
+    pub(crate) fn age_of_queues(&self, now_ms: u64) -> Duration {
+        age_of(&self.due_since_ms, now_ms)
+    }
+
+    pub(crate) fn set_indexes_due_since(&self, since_ms: Option<u64>) {
+        self.indexes_due_since_ms
+            .store(since_ms.unwrap_or(0), Relaxed);
+    }
+
+    /// An upkeep that fails is behind since its first failure, or longer.
+    pub(crate) fn record_index_failure(&self, now_ms: u64) {
+        if self.indexes_due_since_ms.load(Relaxed) == 0 {
+            self.set_indexes_due_since(Some(now_ms));
         }
+    }
+
+    /// Counts rows that pay no debt.
+    pub(crate) fn count_reclaimed(&self, rows: usize) {
+        self.reclaimed.fetch_add(rows as u64, Relaxed);
+    }
+
+    pub(crate) fn count_delayed(&self) {
+        self.delayed.fetch_add(1, Relaxed);
     }
 
     /// The number of collections, documents, fields and stale rows that were reclaimed.
@@ -69,7 +103,7 @@ impl Backlog {
     }
 
     pub(crate) fn record_reclaimed(&self, rows: usize) {
-        self.reclaimed.fetch_add(rows as u64, Relaxed);
+        self.count_reclaimed(rows);
         let pay = |debt: i64| Some((debt - rows as i64).clamp(-MAX_ADVANCE, MAX_DEBT));
         // Cannot fail, because the closure returns `Some`.
         let _ = self.debt.fetch_update(Relaxed, Relaxed, pay);
@@ -88,7 +122,7 @@ impl Backlog {
         let limit = max_wait.map_or(MAX_WAIT, |wait| MAX_WAIT.min(wait / 2));
         let paid = self.paid.notified();
         if self.has_debt() {
-            self.delayed.fetch_add(1, Relaxed);
+            self.count_delayed();
             // A request is slowed, and never refused.
             let _ = timeout(limit, paid).await;
         }

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::pubsub::message::Subscribers;
+use crate::search::dropping::Dropping;
 use crate::search::index::Definitions;
 use crate::search::pace::Pace;
 use crate::state::backlog::Backlog;
@@ -57,6 +58,7 @@ pub struct Redis {
     pub(crate) indexes: Mutex<Arc<Definitions>>,
     /// How far the upkeep of indexes is behind.
     pub index_pace: Pace,
+    pub(crate) dropping: Dropping,
     /// How many keys the read-only commands of jobs have found, and not found.
     pub(crate) job_lookups: [AtomicU64; 2],
     /// The number of this server's clients that wait in a blocking command.
@@ -94,6 +96,7 @@ impl Redis {
             rank_nodes: NodeCache::default(),
             indexes: Mutex::default(),
             index_pace: Pace::default(),
+            dropping: Dropping::default(),
             job_lookups: Default::default(),
             blocked_clients: AtomicUsize::new(0),
             database_count: AtomicUsize::new(DATABASES),

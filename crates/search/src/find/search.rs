@@ -1,7 +1,5 @@
 //! Chooses how a search finds its total and its page.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::ops::RangeInclusive;
 
 use crate::corpus::{Charge, Corpus};
@@ -23,6 +21,8 @@ use crate::terms::{KEY, NUMBER_BYTES, VECTOR, head, numbered, rank_of};
 /// Scores and distances are computed for this many documents at a time, with this much memory for each.
 const WINDOW_IDS: usize = if cfg!(test) { 32 } else { 1 << 16 };
 const WINDOW_BYTES_PER_ID: usize = 32;
+/// Most searches for the nearest vectors read fewer documents, so the other bounds need no order.
+const FIRST_SORTED_BOUNDS: usize = if cfg!(test) { 2 } else { 64 };
 
 /// How many of the documents of an index a corpus has.
 #[derive(Clone, Copy, Debug)]
@@ -315,17 +315,27 @@ impl<'a> Search<'a, '_> {
             &head(VECTOR, distance.attribute),
             &mut ids.iter(),
             &mut |id, codes| {
-                let bound = distance.target.bound(codes);
-                bounds.push(Reverse((rank_of(bound), id, bound.to_bits())));
+                bounds.push((distance.target.bound(codes), id));
                 Ok(())
             },
         )?;
-        let mut bounds = BinaryHeap::from(bounds);
-        while let Some(Reverse((_, id, bound))) = bounds.pop()
-            && !self.results.best.excludes(f64::from_bits(bound))
-        {
-            self.results
-                .read(&corpus.row(&numbered(&[KEY], id))?.ok_or(Error::Damaged)?)?;
+        let by_bound = |a: &(f64, u64), b: &(f64, u64)| a.0.total_cmp(&b.0);
+        let mut rest = &mut bounds[..];
+        let mut count = FIRST_SORTED_BOUNDS;
+        while !rest.is_empty() {
+            count = count.min(rest.len());
+            rest.select_nth_unstable_by(count - 1, by_bound);
+            let (nearest, others) = rest.split_at_mut(count);
+            nearest.sort_unstable_by(by_bound);
+            for &(bound, id) in &*nearest {
+                if self.results.best.excludes(bound) {
+                    return Ok(());
+                }
+                self.results
+                    .read(&corpus.row(&numbered(&[KEY], id))?.ok_or(Error::Damaged)?)?;
+            }
+            rest = others;
+            count *= GROWTH;
         }
         Ok(())
     }

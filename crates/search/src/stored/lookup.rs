@@ -56,7 +56,7 @@ pub(crate) fn each_row(
     numbers: &mut dyn Iterator<Item = u64>,
     visit: VisitRow<'_>,
 ) -> Result<()> {
-    const NUMBERS_AT_ONCE: usize = 512;
+    const NUMBERS_AT_ONCE: usize = 2_048;
     loop {
         let some: Vec<u64> = numbers.take(NUMBERS_AT_ONCE).collect();
         if some.is_empty() {
@@ -72,12 +72,13 @@ pub(crate) fn each_row(
                 continue;
             }
             let mut scan = Numbered::from(rows, prefix, run[0])?;
-            while let Some(number) = scan.next(rows)? {
-                if run.binary_search(&number).is_ok() {
-                    visit(number, scan.0.value())?;
+            let mut found = scan.next(rows)?;
+            for &wanted in run {
+                while found.is_some_and(|number| number < wanted) {
+                    found = scan.next(rows)?;
                 }
-                if Some(&number) >= run.last() {
-                    break;
+                if found == Some(wanted) {
+                    visit(wanted, scan.0.value())?;
                 }
             }
         }

@@ -81,6 +81,22 @@ fn each_kind_of_clause_finds_its_documents() {
 }
 
 #[test]
+fn only_dialect_1_refuses_a_stop_word_at_the_start_of_a_phrase() {
+    let index = shop();
+    for (query, in_dialect_1) in [
+        (
+            "(@body:\"the wet road\")",
+            "Syntax error at offset 8 near the",
+        ),
+        ("\"wet The road\"", "Syntax error at offset 5 near The"),
+        ("\"wet road of\"", "a"),
+    ] {
+        assert_eq!(index.keys(query, ""), in_dialect_1);
+        assert_eq!(index.keys(query, "DIALECT 2"), "a");
+    }
+}
+
+#[test]
 fn dialect_1_has_its_own_precedence() {
     let index = shop();
     for (query, first, second) in [

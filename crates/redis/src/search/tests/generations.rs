@@ -309,3 +309,117 @@ async fn blind_writes_that_outrun_the_upkeep_leave_a_bounded_queue() {
         assert_eq!(run(&redis, "FT.SEARCH i * NOCONTENT").await, ":2 d000 d002");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn garbage_in_an_index_shows_in_the_backlog_and_slows_its_writers() {
+    const WAIT: Duration = Duration::from_secs(9);
+    for (cause, reclaimed, writes) in [("expiry", 30, 2), ("range", 0, 2), ("marks", 0, 4)] {
+        let redis = filled(30).await;
+        for n in 0..30 {
+            match cause {
+                "expiry" => _ = run(&redis, &format!("PEXPIRE d{n:03} 1")).await,
+                "marks" => write_plainly(&redis, &format!("d{n:03}"), false),
+                _ if n == 0 => write_plainly(&redis, "d0", true),
+                _ => {}
+            }
+        }
+        if cause == "expiry" {
+            settle(&redis);
+            redis.store.clock().sleep(Duration::from_millis(1));
+        }
+        let mut upkeep = Upkeep::default();
+        (0..2).for_each(|_| _ = upkeep.step(&redis).unwrap());
+        redis.store.clock().sleep(WAIT);
+        redis.index_pace.record_marked(10_000);
+        upkeep.step(&redis).unwrap();
+        let age = || redis.backlog.age(redis.store.time_ms());
+        assert_eq!(
+            (age(), redis.index_pace.marks()),
+            (WAIT, 10_000 - writes),
+            "{cause}"
+        );
+        let catch_up = async {
+            while redis.backlog.delayed_requests() == 0 {
+                tokio::task::yield_now().await;
+            }
+            while upkeep.step(&redis).unwrap() {}
+        };
+        tokio::join!(run(&redis, "HSET d9 g x"), catch_up);
+        assert_eq!(
+            (age(), redis.backlog.reclaimed()),
+            (Duration::ZERO, reclaimed),
+            "{cause}"
+        );
+        let db = redis.store.engine();
+        let _expired = db.show_expired();
+        let last = db.get_entry(&db.default_namespace(), b"d029").unwrap();
+        assert_eq!(last.is_some(), cause == "marks");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drop_in_steps_discards_the_rows_and_an_abandoned_one_gets_them_back() {
+    let redis = filled(10).await;
+    // The first step ends among these.
+    run(
+        &redis,
+        "EVAL for\tn=1,1000\tdo\tredis.call('SET','e'..n,1)end 0",
+    )
+    .await;
+    run(&redis, "HSET f g x").await;
+    run(&redis, "FT.CREATE all SCHEMA g TAG").await;
+    settle(&redis);
+    run(&redis, "FT.DROPINDEX all _deletefrom ").await;
+    (0..3).for_each(|_| settle(&redis));
+    assert_eq!(entry_count(&redis), OWN_ROWS + 2);
+    for indexing in [1, 0] {
+        assert!(
+            run(&redis, "FT.INFO all")
+                .await
+                .contains(&format!("+indexing :{indexing}"))
+        );
+        assert_eq!(run(&redis, "FT.SEARCH all * NOCONTENT").await, ":1 f");
+        assert_eq!(run(&redis, "FT.SEARCH i *").await, ":0");
+        redis.store.clock().sleep(Duration::from_secs(10));
+        settle(&redis);
+    }
+    assert_eq!(verify(&redis).unwrap(), []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_index_reads_only_its_own_paths_of_a_large_document() {
+    let redis = redis();
+    run(
+        &redis,
+        "FT.CREATE i ON JSON SCHEMA $.n AS n NUMERIC $.tags[*] AS g TAG",
+    )
+    .await;
+    let log = vec![format!("\"{:0998}\"", 7); 1_000].join(",");
+    let text = format!(r#"{{"n":1,"log":[{log}],"views":0,"tags":["a"]}}"#);
+    run(&redis, &format!("JSON.SET d $ {text}")).await;
+    settle(&redis);
+    assert!(run(&redis, "FT.SEARCH i *").await.ends_with(&text));
+    for (change, query) in [
+        ("NUMINCRBY d $.views 1", "@n==1"),
+        ("NUMINCRBY d $.n 1", "@n==2"),
+        ("ARRAPPEND d $.tags \"b\"", "@g:{b}"),
+    ] {
+        run(&redis, &format!("JSON.{change}")).await;
+        let before = reads(&redis);
+        for _ in 0..2 {
+            assert_eq!(
+                run(&redis, &format!("FT.SEARCH i {query} NOCONTENT")).await,
+                ":1 d"
+            );
+            settle(&redis);
+        }
+        // Fewer than its pieces.
+        let rows = reads(&redis) - before;
+        assert!(rows < 60, "{change}: {rows}");
+    }
+    assert_eq!(
+        run(&redis, "FT.SEARCH i * RETURN 3 $.views AS views").await,
+        ":1 d views 1"
+    );
+    assert_eq!(verify(&redis).unwrap(), []);
+}

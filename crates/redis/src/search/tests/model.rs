@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_engine::{Db, Options};
+use firn_engine::{Db, Durability, Options};
 use firn_io::Env;
+use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::Rng;
 use firn_store::Store;
 use firn_store::store::Parts;
@@ -30,9 +31,13 @@ const INDEXES: [(&str, &str, &str); 2] = [
     ),
 ];
 
-/// Opens what a crash would leave now.
-fn crash(redis: &Redis, parts: &Parts, dir: &str) -> Arc<Redis> {
-    redis.store.engine().checkpoint(dir.as_ref()).unwrap();
+/// Opens the store on a disk. It syncs no command, so that a power loss cuts its log anywhere.
+fn open(disk: &MemFs, parts: &Parts) -> Arc<Redis> {
+    let parts = Parts {
+        fs: Arc::new(disk.clone()),
+        durability: Durability::Buffered,
+        ..parts.clone()
+    };
     let Parts {
         fs,
         clock,
@@ -40,18 +45,28 @@ fn crash(redis: &Redis, parts: &Parts, dir: &str) -> Arc<Redis> {
         exec,
         ..
     } = parts.clone();
-    let db = Db::open_with(
-        Env {
-            fs,
-            clock,
-            entropy,
-            exec,
-        },
-        dir,
-        Options::default(),
-    )
-    .unwrap();
-    Redis::new(Store::standalone(db, parts.clone()))
+    let env = Env {
+        fs,
+        clock,
+        entropy,
+        exec,
+    };
+    let db = Db::open_with(env, "/db", Options::default()).unwrap();
+    Redis::new(Store::standalone(db, parts))
+}
+
+/// What a kill or a power loss would leave now.
+fn crash(disk: &MemFs, rng: &mut Rng) -> MemFs {
+    match rng.below(4) {
+        0 => disk.fork(),
+        1 => disk.crash(0, CrashMode::DropUnsynced),
+        _ => disk.crash(rng.below(u64::MAX), CrashMode::Torn),
+    }
+}
+
+/// Keeps a crash from undoing what the test relies on.
+fn sync(redis: &Redis) {
+    redis.store.engine().sync().unwrap();
 }
 
 fn any_key(rng: &mut Rng) -> String {
@@ -62,7 +77,7 @@ fn any_key(rng: &mut Rng) -> String {
     )
 }
 
-fn any_write(rng: &mut Rng) -> String {
+fn any_write(rng: &mut Rng, may_be_large: bool) -> String {
     let [key, other] = [(); 2].map(|()| any_key(rng));
     let tag = rng.below(3);
     let n = if rng.below(12) == 0 {
@@ -76,6 +91,10 @@ fn any_write(rng: &mut Rng) -> String {
         0..=5 => format!("HSET {key} g t{tag} n {n} t {text}"),
         6 => format!("HSET {key} other {}", "x".repeat(5_000)),
         7 => format!("HINCRBY {key} n 1"),
+        // A document in pieces would end the legacy indexes.
+        8 if may_be_large => {
+            format!(r#"JSON.SET {key} $ {{"g":"t{tag}","other":"{tag:040000}","n":{n}}}"#)
+        }
         8..=11 => format!(r#"JSON.SET {key} $ {{"g":"t{tag}","n":{n},"t":"{text}"}}"#),
         12 => format!("JSON.SET {key} $.n {n}"),
         13 => format!("HDEL {key} {field}"),
@@ -153,46 +172,60 @@ async fn compare_scores(redis: &Arc<Redis>, when: &str) {
         assert_eq!(search(name).await, search("unbuilt").await, "{when}");
         run(redis, "FT.DROPINDEX unbuilt").await;
     }
+    sync(redis);
 }
 
 /// Begins with legacy indexes, which the first rebuild replaces.
 async fn compare(seed: u64) {
     const LEGACY_STEPS: u64 = 60;
-    let (db, parts) = firn_store::testing::database().unwrap();
-    let mut redis = Redis::new(Store::standalone(db, parts.clone()));
+    let (_, parts) = firn_store::testing::database().unwrap();
+    let mut disk = MemFs::new();
+    let mut redis = open(&disk, &parts);
+    let mut lost_writes = 0;
     let mut rng = Rng::new(seed);
     let mut upkeep = Upkeep::default();
     for (name, definition, _) in INDEXES {
         redis.create_legacy_index("default", &format!("{name} {definition}"));
     }
+    sync(&redis);
     for step in 0..600 {
         let when = format!("seed {seed}, step {step}");
         let name = INDEXES[rng.index(2)].0;
         match rng.below(100) {
-            _ if step == 3 * LEGACY_STEPS => settle(&redis),
+            _ if step == 3 * LEGACY_STEPS => {
+                settle(&redis);
+                sync(&redis);
+            }
             _ if step % 150 == LEGACY_STEPS => {
-                assert_eq!(run(&redis, &format!("FT._REBUILD {name}")).await, "+OK")
+                assert_eq!(run(&redis, &format!("FT._REBUILD {name}")).await, "+OK");
+                sync(&redis);
             }
             0 if step > LEGACY_STEPS => assert_eq!(
                 run(&redis, &format!("FT.ALTER {name} SCHEMA ADD f{step} TAG")).await,
                 "+OK"
             ),
-            1 => {
-                redis = crash(&redis, &parts, &format!("/crash-{step}"));
+            1 | 43 | 44 => {
+                let written = redis.store.engine().last_seqno().0;
+                disk = crash(&disk, &mut rng);
+                redis = open(&disk, &parts);
                 upkeep = Upkeep::default();
+                lost_writes += written.saturating_sub(redis.store.engine().last_seqno().0);
+                assert_eq!(verify(&redis).unwrap(), [], "{when}");
+                compare_with_scan(&redis, &mut rng, &when).await;
             }
             2 if rng.below(4) == 0 => write_plainly(&redis, "d", true),
             3..=7 => write_plainly(&redis, &any_key(&mut rng), rng.below(2) == 0),
             8..=10 => assert_eq!(verify(&redis).unwrap(), [], "{when}"),
             11..=14 if step > 3 * LEGACY_STEPS => compare_scores(&redis, &when).await,
             15..=42 => _ = upkeep.step(&redis).unwrap(),
-            _ => _ = run(&redis, &any_write(&mut rng)).await,
+            _ => _ = run(&redis, &any_write(&mut rng, step > LEGACY_STEPS)).await,
         }
         redis.store.clock().sleep(Duration::from_millis(10));
         if rng.below(3) == 0 {
             compare_with_scan(&redis, &mut rng, &when).await;
         }
     }
+    assert!(lost_writes > 0, "seed {seed}: no crash has lost anything");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::key::NamespaceId;
-use firn_engine::{Durability, Namespace, ScanOptions};
-use firn_replica::index_marks::{Mark, QUEUE};
+use firn_engine::{Condition, Durability, Namespace, ScanOptions, SeqNo};
+use firn_replica::index_marks::{Mark, QUEUE, version_of_row};
 use firn_replica::shard::Span;
 use firn_replica::wire::Reader;
 use firn_search::stored::{State, Stored, Writer};
@@ -20,6 +20,7 @@ use crate::search::corpus::reader;
 use crate::search::generation::{Generation, Generations};
 use crate::search::index::Index;
 use crate::search::rows::{Allowance, StoredRows, error_of};
+use crate::search::upkeep::lag::Work;
 use crate::search::upkeep::turn::Turn;
 use crate::storage::view::is_written;
 
@@ -35,17 +36,14 @@ const MAX_SPANS: usize = 1_024;
 /// If reads may wait for an expiry, a single server deletes the key this much later. They would take that for a
 /// renewal. Every search looks at the key meanwhile.
 const GRACE_MS: u64 = 1_000;
-/// Writers are slowed once a key has been expired for this long.
-const MAX_EXPIRED_MS: u64 = 3_000;
+const DELETES_PER_BATCH: usize = if cfg!(test) { 3 } else { 32 };
 /// The memory of a key that was seen, besides its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// What a turn has done.
-#[derive(Default)]
 pub(super) struct Report {
     pub(super) has_more: bool,
-    /// By how many marks writers may go on. `None` if it has caught up.
-    pub(super) marks_taken: Option<usize>,
+    pub(super) work: Work,
     /// If nothing was to do: the first deadline, in Unix milliseconds.
     pub(super) idle_until_ms: Option<u64>,
 }
@@ -89,6 +87,8 @@ struct Indexer<'a> {
     /// Zero, or [`GRACE_MS`].
     grace_ms: u64,
     batch: Batch,
+    /// Keys to delete before that batch is written.
+    expired: Vec<(NamespaceId, Vec<u8>)>,
     /// Reads the namespace of the last key.
     reader: Option<Box<Context>>,
     /// The limits of the current stage.
@@ -151,8 +151,8 @@ impl Indexer<'_> {
 
     /// The clock of a single server can be set back, and a document must not return without its record. So an
     /// expired key is deleted. Until its grace has passed, this returns what makes searches look at it.
-    fn settle_if_expired(&self, namespace: &Namespace, key: &[u8]) -> Result<Option<Stored>> {
-        let Turn { redis, view, .. } = *self.turn;
+    fn settle_if_expired(&mut self, namespace: &Namespace, key: &[u8]) -> Result<Option<Stored>> {
+        let view = self.turn.view;
         let found = {
             let _expired = view.db.show_expired();
             view.snapshot.get_part(namespace, key, &|_| 0..0)?
@@ -170,15 +170,35 @@ impl Indexer<'_> {
             }
             Some(_) => {}
         }
-        // It has a batch of its own. If the key was written since, that has a mark.
-        let mut batch = Batch::default();
-        view.keep_absent(namespace, key, &mut batch)?;
-        if !batch.is_empty()
-            && let Err(error) = redis.store.submit(&mut batch, Durability::Buffered)
-        {
-            is_written(Err(error))?;
+        self.expired.push((namespace.id(), key.to_vec()));
+        if self.expired.len() == DELETES_PER_BATCH {
+            self.delete_expired(&self.expired)?;
+            self.expired.clear();
         }
         Ok(None)
+    }
+
+    /// They have batches of their own. If a key was written since, that has a mark.
+    fn delete_expired(&self, keys: &[(NamespaceId, Vec<u8>)]) -> Result<()> {
+        let mut batch = Batch::default();
+        for (namespace, key) in keys {
+            batch.0.require(*namespace, key, Condition::Absent)?;
+            batch.0.delete(*namespace, key)?;
+        }
+        if !keys.is_empty()
+            && let Err(error) = self
+                .turn
+                .redis
+                .store
+                .submit(&mut batch, Durability::Buffered)
+        {
+            is_written(Err(error))?;
+            if keys.len() > 1 {
+                keys.chunks(1)
+                    .try_for_each(|one| self.delete_expired(one))?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether all have been removed.
@@ -283,8 +303,8 @@ impl Indexer<'_> {
         Ok(())
     }
 
-    /// Returns the number of marks that it has taken from the queue, and whether those were all.
-    fn index_marked(&mut self, drafts: &mut [Draft<'_>]) -> Result<(usize, bool)> {
+    /// Returns the number of marks that it has taken from the queue, and the version of the first that it has left.
+    fn index_marked(&mut self, drafts: &mut [Draft<'_>]) -> Result<(usize, Option<SeqNo>)> {
         self.begin_stage();
         let entries = &self.turn.entries;
         let mut seen = HashSet::<(NamespaceId, Vec<u8>)>::new();
@@ -299,7 +319,7 @@ impl Indexer<'_> {
             while !row.is_empty() {
                 if !self.takes_key() {
                     self.batch.put(entries, scan.key(), row.rest(), None)?;
-                    return Ok((taken, false));
+                    return Ok((taken, Some(version_of_row(scan.key()))));
                 }
                 let Some((namespace, mark)) = Mark::read(&mut row) else {
                     drafts.iter_mut().for_each(|draft| draft.writer = None);
@@ -322,7 +342,7 @@ impl Indexer<'_> {
             self.allowance.allocate(KEY_OVERHEAD_BYTES)?;
             self.batch.delete(entries, scan.key())?;
         }
-        Ok((taken, true))
+        Ok((taken, None))
     }
 
     /// Adds the changes of a generation to the batch and to `all`. Returns its first deadline.
@@ -372,6 +392,9 @@ impl Turn<'_> {
             .zip(&self.setting.namespaces)
         {
             for generation in self.generations.get(&index.id).into_iter().flatten() {
+                if generation.is_all_outdated(index) && self.is_dropping(index) {
+                    continue;
+                }
                 if let Some((namespace, schema)) = namespace
                     .as_ref()
                     .zip(index.schema_with(generation.arguments))
@@ -421,6 +444,7 @@ impl Turn<'_> {
             now_ms,
             allowance,
             batch: Batch::default(),
+            expired: Vec::new(),
             reader: None,
             keys_left: 0,
             max_bytes: 0,
@@ -431,7 +455,12 @@ impl Turn<'_> {
             indexer.remove_expired(&mut drafts, now_ms.saturating_sub(grace_ms))?;
         let removed = KEYS_PER_STAGE - indexer.keys_left;
         indexer.index_outdated(&mut drafts)?;
-        let (taken, has_taken_all) = indexer.index_marked(&mut drafts)?;
+        let passed = KEYS_PER_STAGE - indexer.keys_left;
+        let has_spans_left = drafts
+            .iter()
+            .any(|it| it.next.is_built && !it.next.ready_spans(self.view).is_empty());
+        let (taken, first_mark_left) = indexer.index_marked(&mut drafts)?;
+        indexer.delete_expired(&indexer.expired)?;
         indexer.reader = None;
         indexer.begin_stage();
         let mut next = self.generations.clone();
@@ -441,13 +470,16 @@ impl Turn<'_> {
         }
         let mut report = Report {
             has_more: indexer.has_more,
-            ..Report::default()
+            work: Work {
+                removed,
+                passed,
+                taken,
+                expired_since_ms: (!has_removed_all).then_some(first_ms),
+                has_spans_left,
+                first_mark_left,
+            },
+            idle_until_ms: None,
         };
-        if !has_removed_all && now_ms.saturating_sub(first_ms) > MAX_EXPIRED_MS {
-            report.marks_taken = Some(removed / 2);
-        } else if !has_taken_all {
-            report.marks_taken = Some(taken);
-        }
         let has_written = self.commit(indexer.batch, &next, None)?;
         if !has_written && next.values().flatten().all(|it| it.outdated.is_empty()) {
             report.idle_until_ms = Some(first_ms.saturating_add(grace_ms));

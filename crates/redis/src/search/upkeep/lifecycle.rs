@@ -42,6 +42,9 @@ impl Turn<'_> {
         let mut all = self.generations.get(&index.id).cloned().unwrap_or_default();
         // After a delete of all keys, a new one costs less than removing each record.
         all.retain(|it| it.is_usable(namespace) && !(it.is_built && it.is_all_outdated(index)));
+        if namespace.is_some() && self.is_dropping(index) {
+            all.retain(|it| it.is_all_outdated(index));
+        }
         let current = all.pop_if(|last| last.is_current(index));
         let current =
             current.unwrap_or_else(|| Generation::new(index, namespace, self.redis.store.random()));

@@ -5,8 +5,10 @@
 //! | `turn` | a snapshot, and the batch that is decided from it |
 //! | `lifecycle` | begins and deletes generations |
 //! | `indexing` | indexes marked keys, expired ones and outdated spans |
+//! | `lag` | its part of the [backlog](crate::state::backlog) |
 
 mod indexing;
+mod lag;
 mod lifecycle;
 mod turn;
 
@@ -23,6 +25,7 @@ use firn_store::error::Result;
 use crate::search::generation::{self, has_keys};
 use crate::search::index::span_of;
 use crate::search::legacy;
+use crate::search::upkeep::lag::Lag;
 use crate::search::upkeep::turn::{Setting, Turn};
 use crate::state::Redis;
 use crate::storage::view::View;
@@ -48,6 +51,7 @@ pub struct Upkeep {
     legacy: legacy::upkeep::Upkeep,
     rest: Option<Rest>,
     turns_behind: usize,
+    lag: Lag,
 }
 
 impl Upkeep {
@@ -56,7 +60,13 @@ impl Upkeep {
         if !redis.store.backend.is_leader() || !redis.has_had_indexes() {
             return Ok(false);
         }
-        match self.try_step(redis) {
+        let stepped = self.try_step(redis);
+        if stepped.is_ok() {
+            redis.backlog.set_indexes_due_since(self.lag.since_ms());
+        } else {
+            redis.backlog.record_index_failure(redis.store.time_ms());
+        }
+        match stepped {
             // It lacks memory, or could not write. That passes sooner if writers keep waiting.
             Err(error) if error.code == Code::Overloaded => Ok(false),
             stepped => stepped.inspect_err(|_| redis.index_pace.turn_off()),
@@ -108,8 +118,10 @@ impl Upkeep {
         let has_legacy_marks =
             !turn.coverage.ends_legacy && self.legacy.step(redis, view.clone())?;
         let report = turn.index(now_ms)?;
-        self.turns_behind = report.marks_taken.map_or(0, |_| self.turns_behind + 1);
-        pace.record_indexed(report.marks_taken.unwrap_or(marks_before));
+        let limit = self.lag.record(&report.work, version, now_ms);
+        self.turns_behind = limit.map_or(0, |_| self.turns_behind + 1);
+        pace.record_indexed(limit.unwrap_or(marks_before));
+        redis.backlog.count_reclaimed(report.work.removed);
         if let Some(until_ms) = report.idle_until_ms {
             self.rest = Some(Rest {
                 version,

@@ -11,7 +11,7 @@ use firn_store::backend::{ScopedNamespace, find_namespace};
 use firn_store::error::{Error, Result};
 
 use crate::search::generation::{self, Generations, TURN};
-use crate::search::index::{Definitions, span_of};
+use crate::search::index::{Definitions, Index, span_of};
 use crate::state::Redis;
 use crate::storage::view::{View, is_written, unchanged};
 
@@ -84,6 +84,11 @@ impl<'a> Turn<'a> {
             entries,
             setting,
         })
+    }
+
+    pub(super) fn is_dropping(&self, index: &Index) -> bool {
+        let now = self.redis.store.clock().monotonic();
+        self.redis.dropping.contains(index.id, now)
     }
 
     pub(super) fn delete_prefix(&self, batch: &mut Batch, prefix: &[u8]) -> Result<()> {

@@ -14,7 +14,7 @@ impl Collector for ReclaimCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
         let backlog = &self.0.redis().backlog;
         let age = backlog.age(self.0.store().time_ms());
-        let help = "Time for which the oldest expired collection, document or field has waited to be reclaimed";
+        let help = "Time for which the oldest expired data or outdated index entry has waited to be reclaimed";
         to.encode_descriptor("reclaim_backlog_seconds", help, None, MetricType::Gauge)?
             .encode_gauge(&age.as_secs_f64())?;
         let help = "Collections, indexed documents, fields and stale rows that were reclaimed";

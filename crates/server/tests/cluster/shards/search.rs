@@ -232,6 +232,7 @@ async fn totals_pages_and_scores_are_those_of_a_single_server_while_keys_move_an
                 2 | 3 => format!("DEL {key} z{n}"),
                 4 | 5 => format!("PEXPIRE {key} 1"),
                 6 => format!("HSET {key} large {n:05000}"),
+                7 | 8 => format!("SET {key} text"),
                 _ => format!("HSET {key} g t{tag} n {n} t w{first},w{second}"),
             };
             compare(&line).await;
@@ -244,6 +245,9 @@ async fn totals_pages_and_scores_are_those_of_a_single_server_while_keys_move_an
                     QUERIES[rng.index(QUERIES.len())]
                 ))
                 .await;
+            }
+            if line.starts_with("SET") {
+                compare(&format!("DEL {key}")).await;
             }
         }
         is_done.store(true, Ordering::Relaxed);
