@@ -1,7 +1,8 @@
 """Runs the test suites of libraries that use JSON and search: run.py FIRN DIRECTORY [SUITE...].
 
 Each suite is cloned into DIRECTORY, unless it is there. It runs in a network namespace that has only loopback, because
-the suites use default ports and name other hosts. The run fails if a test fails that known.txt does not list.
+the suites use default ports and name other hosts. The run fails if a test fails that known.txt does not list,
+or if fewer tests pass than before.
 """
 
 import fcntl
@@ -33,6 +34,17 @@ SUITES = {
     ),
     "om-node": ("redis/redis-om-node", "fe1eea9072fad7faed69a98b1885f906c46045d6", ".", None),
 }
+MIN_PASSED = {"om-python": 269, "langchain": 264, "langgraph": 826, "redisvl": 496, "om-node": 94}
+EMBEDDER = "sentence-transformers/all-mpnet-base-v2"
+RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
+# The models that the suites name, and those that they get.
+MODELS = {
+    EMBEDDER: EMBEDDER,
+    "redis/langcache-embed-v1": EMBEDDER,
+    "sentence-transformers/all-MiniLM-L6-v2": "sentence-transformers/all-MiniLM-L6-v2",
+    "cross-encoder/ms-marco-MiniLM-L-6-v2": RERANKER,
+    "cross-encoder/stsb-distilroberta-base": RERANKER,
+}
 
 
 def run(*command, **options):
@@ -50,6 +62,20 @@ def install(name, directory):
     if name == "om-python":
         run(sys.executable, "make_sync.py", cwd=clone)
     return clone / package
+
+
+def download_models(home):
+    """Fills a cache of Hugging Face, because the suites have no network."""
+    os.environ["HF_HOME"] = str(home)
+    for named, given in MODELS.items():
+        link, folder = (home / "hub" / f"models--{name.replace('/', '--')}" for name in (named, given))
+        if not (folder / "complete").exists():
+            from sentence_transformers import CrossEncoder, SentenceTransformer
+
+            (CrossEncoder if given == RERANKER else SentenceTransformer)(given)
+            (folder / "complete").touch()
+        if not link.exists():
+            link.symlink_to(folder.name)
 
 
 def run_isolated(name, report):
@@ -85,14 +111,21 @@ def judge(name, report):
             counts["other failures"] += 1
             print(text[:300])
     print(f"{name}:", ", ".join(f"{count} {what}" for what, count in counts.items()), flush=True)
-    return counts["passed"] > 0 and counts["other failures"] == 0
+    if counts["passed"] < MIN_PASSED[name]:
+        print(f"{name}: at least {MIN_PASSED[name]} must pass")
+        return False
+    return counts["other failures"] == 0
 
 
 def main(firn, directory, *names):
     directory = Path(directory).resolve()
     directory.mkdir(parents=True, exist_ok=True)
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    download_models(directory / "models")
     environment = {
+        "HF_HOME": str(directory / "models"),
+        "HF_HUB_OFFLINE": "1",
+        "OMP_NUM_THREADS": "1",
         "PATH": os.environ["PATH"],
         "HOME": str(directory),
         "PYTHONPATH": str(HERE),

@@ -1,4 +1,4 @@
-"""A plugin of pytest: FirnDB stands in for the containers of Redis, and hashed words for embedding models."""
+"""A plugin of pytest: FirnDB stands in for the containers of Redis."""
 
 import importlib.machinery
 import os
@@ -7,9 +7,6 @@ import subprocess
 import sys
 import tempfile
 import types
-import zlib
-
-import numpy
 
 HOST = "127.0.0.1"
 
@@ -51,23 +48,6 @@ class Server:
         return HOST, self.port
 
 
-class HashedWords:
-    """Texts are near if they share words."""
-
-    def __init__(self, model="", **_):
-        self.dimensions = 384 if "MiniLM" in model else 768
-
-    def encode(self, texts, **_):
-        vectors = numpy.full((len(texts), self.dimensions), 1e-4, dtype="float32")
-        for vector, text in zip(vectors, texts, strict=True):
-            for word in re.findall(r"\w+", text.lower()):
-                vector[zlib.crc32(word.encode()) % self.dimensions] += 1
-        return vectors / numpy.linalg.norm(vectors, axis=1, keepdims=True)
-
-    def predict(self, pairs):
-        return [numpy.dot(*self.encode(pair)) for pair in pairs]
-
-
 for name, members in {
     "testcontainers": {},
     "testcontainers.compose": {"DockerCompose": Server},
@@ -75,7 +55,6 @@ for name, members in {
     "testcontainers.core": {},
     "testcontainers.core.container": {"DockerContainer": Server},
     "testcontainers.core.wait_strategies": {"LogMessageWaitStrategy": Server},
-    "sentence_transformers": {"SentenceTransformer": HashedWords, "CrossEncoder": HashedWords},
 }.items():
     sys.modules[name] = types.ModuleType(name)
     vars(sys.modules[name]).update(members, __spec__=importlib.machinery.ModuleSpec(name, None))

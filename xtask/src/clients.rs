@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+use crate::tools::install_from_conda_forge;
 use crate::{Result, build_firn, file_error, run, target};
 
 /// Runs `tests/clients/run.sh`, which builds the server unless `args` names a binary.
@@ -46,10 +47,21 @@ pub(crate) fn generated() -> Result {
 }
 
 /// Runs `tests/search/run.py`.
-pub(crate) fn search_suites(suites: &[&str]) -> Result {
-    let packages = ["--requirement", "tests/search/requirements.txt"];
-    let mut script = Command::new(virtualenv("search-python", &packages)?);
-    script.arg("tests/search/run.py").arg(build_firn()?);
+pub(crate) fn search_suites(args: &[&str]) -> Result {
+    let (binary, suites) = match args {
+        [binary, suites @ ..] if binary.contains('/') => (binary.into(), suites),
+        suites => (build_firn()?, suites),
+    };
+    // The PyTorch of PyPI comes with gigabytes of libraries for GPUs.
+    let prefix = target("search-torch");
+    let python = prefix.join("bin/python3");
+    if !python.exists() {
+        install_from_conda_forge(&prefix, &["python=3.11", "pip", "pytorch-cpu"])?;
+    }
+    let pip = "-m pip install --quiet --no-compile --requirement tests/search/requirements.txt";
+    run("pip", Command::new(&python).args(pip.split(' ')))?;
+    let mut script = Command::new(python);
+    script.arg("tests/search/run.py").arg(binary);
     let directory = target("search-suites");
     run("search-suites", script.arg(directory).args(suites))
 }

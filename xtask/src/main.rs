@@ -117,8 +117,9 @@ Third-party clients (need python3 and a package registry):
   programs [--shards] [BINARY]
                   Run job queues, locks and caches that were written for Redis. --shards runs them
                   on one cluster, and on two shards between which ranges move
-  search-suites [SUITE...]
-                  Run the suites of libraries that use JSON and search (needs Linux, git and npm)
+  search-suites [BINARY] [SUITE...]
+                  Run the suites of libraries that use JSON and search (needs Linux, git, npm and
+                  micromamba; downloads embedding models)
   grpc-client     Test the gRPC API with grpcio
   http-fuzz [--examples N]
                   Test the HTTP API against its OpenAPI document with schemathesis
