@@ -67,6 +67,7 @@ def install(name, directory):
 def download_models(home):
     """Fills a cache of Hugging Face, because the suites have no network."""
     os.environ["HF_HOME"] = str(home)
+    os.environ["HF_HUB_DISABLE_PROGRESS_BARS"] = "1"
     for named, given in MODELS.items():
         link, folder = (home / "hub" / f"models--{name.replace('/', '--')}" for name in (named, given))
         if not (folder / "complete").exists():

@@ -11,12 +11,12 @@
 //! The dimensions are padded with zeros to a multiple of 16. **Stored.**
 
 use half::{bf16, f16};
-use wide::{i8x16, i16x16, i32x8};
+use wide::{i16x8, i32x4};
 
 const LANES: usize = 16;
 const HEADER_BYTES: usize = 3 * size_of::<f64>();
 /// The sums of this many products of a code and a query fit in 32 bits.
-const BLOCKS_PER_SUM: usize = 128;
+const BLOCKS_PER_SUM: usize = 64;
 /// The share by which a bound allows for the rounding of floating-point numbers.
 const SLACK: f64 = 1e-6;
 /// The squares of a vector with a length outside of this range lose their precision, so its bound is not used.
@@ -181,7 +181,8 @@ pub(crate) struct Target {
     scale: f64,
     length: f64,
     error: f64,
-    blocks: Vec<i16x16>,
+    /// The even and the odd dimensions of each block.
+    blocks: Vec<[i16x8; 2]>,
 }
 
 impl Target {
@@ -192,13 +193,10 @@ impl Target {
             error,
             numbers,
         } = Rounded::new(&vector, i16::MAX);
-        let blocks = numbers
-            .as_chunks()
-            .0
-            .iter()
-            .copied()
-            .map(i16x16::from_array)
-            .collect();
+        let halves_of = |block: &[i16; LANES]| {
+            [0, 1].map(|first| i16x8::from_array(std::array::from_fn(|at| block[2 * at + first])))
+        };
+        let blocks = numbers.as_chunks().0.iter().map(halves_of).collect();
         Self {
             kind,
             vector,
@@ -241,10 +239,12 @@ impl Target {
         let mut total = 0;
         for (own, other) in (self.blocks.chunks(BLOCKS_PER_SUM)).zip(blocks.chunks(BLOCKS_PER_SUM))
         {
-            let mut sums = i32x8::default();
-            for (own, other) in own.iter().zip(other) {
-                let other = i8x16::from_array(other.map(u8::cast_signed));
-                sums += own.dot(i16x16::from_i8x16(other));
+            let mut sums = i32x4::default();
+            for ([even, odd], other) in own.iter().zip(other) {
+                // Shifts widen the bytes. With SSE2, unpacking them makes each block wait for the one before.
+                let pair_at = |at: usize| i16::from_le_bytes(other.as_chunks().0[at]);
+                let pairs = i16x8::from_array(std::array::from_fn(pair_at));
+                sums += even.dot((pairs << u8::BITS) >> u8::BITS) + odd.dot(pairs >> u8::BITS);
             }
             total += sums.to_array().into_iter().map(i64::from).sum::<i64>();
         }

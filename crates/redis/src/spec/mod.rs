@@ -524,11 +524,12 @@ impl<R> std::fmt::Debug for Table<R> {
     }
 }
 
-/// FNV-1a hash of the lowercase name.
+/// FNV-1a hash of a name, whatever its case.
+#[inline]
 fn hash(name: &[u8]) -> usize {
-    let mix = |hash: u32, byte: &u8| {
-        (hash ^ u32::from(byte.to_ascii_lowercase())).wrapping_mul(FNV_PRIME)
-    };
+    const LOWERCASE_BIT: u8 = 0x20;
+    let mix =
+        |hash: u32, byte: &u8| (hash ^ u32::from(byte | LOWERCASE_BIT)).wrapping_mul(FNV_PRIME);
     let hash = name.iter().fold(FNV_OFFSET, mix);
     (hash ^ hash >> 15) as usize % SLOTS
 }
