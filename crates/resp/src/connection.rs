@@ -15,9 +15,11 @@ mod pool;
 mod socket;
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Context;
 use std::time::Duration;
 
 use firn_service::budget::{Allowance, Budget, UNCOUNTED_BUFFER_BYTES};
@@ -27,6 +29,7 @@ use firn_service::redis::error::fault_of;
 use firn_service::redis::read_ahead;
 use firn_service::store::cold::ColdRetries;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::Sleep;
 
 use crate::client::stop_listening;
 use crate::clients::{Client, ClientMessage};
@@ -63,17 +66,43 @@ const MAX_STALL: Duration = Duration::from_millis(500);
 
 /// Waits for the client. One that stalls must not keep others from their commands, so its `input_bytes` then count as
 /// a buffer. Fails if there is no room for them.
-async fn wait_for_client<T>(
+#[inline]
+fn wait_for_client<T>(
     allowance: &mut Option<Allowance>,
     budget: &Budget,
     input_bytes: usize,
     mut wait: Pin<&mut impl Future<Output = io::Result<T>>>,
-) -> io::Result<T> {
-    if allowance.is_none() {
-        return wait.await;
-    }
-    if let Ok(done) = Box::pin(tokio::time::timeout(MAX_STALL, &mut wait)).await {
-        return done;
+) -> impl Future<Output = io::Result<T>> {
+    let mut stall = None;
+    poll_fn(move |cx| {
+        let polled = wait.as_mut().poll(cx);
+        if polled.is_pending() && allowance.is_some() {
+            release_if_stalled(allowance, budget, input_bytes, &mut stall, cx)?;
+        }
+        polled
+    })
+}
+
+/// A wait for a client that had an allowance when it began.
+struct Stall {
+    timer: Pin<Box<Sleep>>,
+    input: Option<OwnedSemaphorePermit>,
+}
+
+#[cold]
+fn release_if_stalled(
+    allowance: &mut Option<Allowance>,
+    budget: &Budget,
+    input_bytes: usize,
+    stall: &mut Option<Stall>,
+    cx: &mut Context<'_>,
+) -> io::Result<()> {
+    let stall = stall.get_or_insert_with(|| Stall {
+        timer: Box::pin(tokio::time::sleep(MAX_STALL)),
+        input: None,
+    });
+    if stall.timer.as_mut().poll(cx).is_pending() {
+        return Ok(());
     }
     *allowance = None;
     // A larger buffer is counted already.
@@ -82,11 +111,11 @@ async fn wait_for_client<T>(
     } else {
         input_bytes
     };
-    let _input = budget.reserve_buffer(uncounted_bytes).map_err(|error| {
+    stall.input = budget.reserve_buffer(uncounted_bytes).map_err(|error| {
         tracing::warn!(%error, "closed a connection that has stalled with unfinished commands");
         io::Error::from(io::ErrorKind::OutOfMemory)
     })?;
-    wait.await
+    Ok(())
 }
 
 /// Why command execution stopped.
