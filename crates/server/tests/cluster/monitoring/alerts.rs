@@ -261,7 +261,9 @@ async fn a_stalled_disk_is_named_until_it_works_again() {
 async fn blocked_flushes_stall_writes() {
     for is_node in [false, true] {
         let faulty = Faulty::start(is_node).await;
-        assert_eq!(faulty.metric("firn_write_stall_seconds_sum").await, 0.0);
+        let stalled = async || faulty.metric("firn_write_stall_seconds_sum").await;
+        // The first writes of a node may have waited for a flush.
+        let before = stalled().await;
         let _obstacle = faulty.delay(Duration::MAX, is_table);
         let address = faulty.server.address;
         let writer = tokio::spawn(async move {
@@ -276,7 +278,7 @@ async fn blocked_flushes_stall_writes() {
                 .await;
             }
         });
-        faulty.until_positive("firn_write_stall_seconds_sum").await;
+        eventually("writes stall", async || stalled().await > before).await;
         writer.abort();
     }
 }
