@@ -14,10 +14,13 @@ use firn_engine::watch::{Step, WatchPosition};
 use firn_engine::{
     Change, Db, Namespace, Result, ScanOptions, SeqNo, Snapshot, Watch, WatchOptions,
 };
+use firn_store::budget::{Budget, Charge, Table};
 use parking_lot::Mutex;
 
 /// A bucket ends after this many keys, or later if the key that would start the next one is long.
 const BUCKET_KEYS: u64 = 64;
+/// The memory of a bucket, besides its first key.
+const BUCKET_BYTES: usize = 144;
 /// A namespace with fewer keys is scanned whole. That is cheaper than reading the changefeed, which may need an fsync.
 const MIN_INCREMENTAL_KEYS: u64 = 2_048;
 /// A namespace is counted exactly if its estimated number of keys is at most this.
@@ -57,7 +60,10 @@ struct Bucket {
 #[derive(Debug, Default)]
 struct Count {
     /// By their first key. The first bucket starts at the empty key, and each ends where the next one starts.
+    /// Empty if the budget had no room for them.
     buckets: BTreeMap<Vec<u8>, Bucket>,
+    bucket_bytes: usize,
+    memory: Option<Charge>,
     tally: Tally,
     /// No counted key expires before this time.
     first_expiry_ms: Option<u64>,
@@ -69,8 +75,9 @@ struct Count {
 }
 
 /// The last count of each namespace, by its id.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct KeyCounts {
+    budget: Budget,
     counts: Mutex<BTreeMap<u32, Count>>,
     /// Estimates of the namespaces that are too large to count.
     pub(crate) samples: sample::Samples,
@@ -87,6 +94,14 @@ fn watch(db: &Db, namespace: &Namespace) -> Option<Watch> {
 }
 
 impl KeyCounts {
+    pub(crate) fn new(budget: &Budget) -> Self {
+        Self {
+            budget: budget.clone(),
+            counts: Mutex::default(),
+            samples: sample::Samples::default(),
+        }
+    }
+
     /// Counts the keys in `namespace`, or estimates them if they are many. Blocks.
     pub(crate) fn count_or_estimate(
         &self,
@@ -113,7 +128,7 @@ impl KeyCounts {
         let updated = counts
             .remove(&id)
             .map(|last| last.update(db, namespace, now_ms()));
-        let count = match updated.transpose()?.flatten() {
+        let mut count = match updated.transpose()?.flatten() {
             Some(count) => count,
             None => {
                 let existing: BTreeSet<_> = db.namespaces().iter().map(|ns| ns.id().0).collect();
@@ -121,6 +136,14 @@ impl KeyCounts {
                 Count::scan_all(db, namespace, now_ms())?
             }
         };
+        let memory = count
+            .memory
+            .get_or_insert_with(|| self.budget.charge(Table::KeyCounts));
+        if !memory.try_set(count.bucket_bytes) {
+            memory.clear();
+            count.buckets.clear();
+            count.bucket_bytes = 0;
+        }
         Ok(counts.entry(id).or_insert(count).tally)
     }
 
@@ -167,6 +190,10 @@ impl Count {
         if now_ms < self.time_ms || snapshot.seqno() < self.version {
             return Ok(None);
         }
+        let has_expired = self.first_expiry_ms.is_some_and(|at| at <= now_ms);
+        if self.buckets.is_empty() && (has_expired || snapshot.seqno() > self.version) {
+            return Ok(None);
+        }
         let mut stale = BTreeSet::new();
         if snapshot.seqno() > self.version {
             let Some(written) = self.written_buckets(db, namespace, snapshot.seqno()) else {
@@ -174,7 +201,7 @@ impl Count {
             };
             stale = written;
         }
-        if self.first_expiry_ms.is_some_and(|at| at <= now_ms) {
+        if has_expired {
             self.first_expiry_ms = None;
             for (start, bucket) in &self.buckets {
                 if bucket.first_expiry_ms.is_some_and(|at| at <= now_ms) {
@@ -237,6 +264,11 @@ impl Count {
         Some(written.into_iter().cloned().collect())
     }
 
+    fn add_bucket(&mut self, start: Vec<u8>, bucket: Bucket) {
+        self.bucket_bytes += BUCKET_BYTES + start.len();
+        self.buckets.insert(start, bucket);
+    }
+
     /// Counts the bucket that begins at `start` again. Splits it if it has grown, and removes it if it is empty.
     fn rescan(
         &mut self,
@@ -244,8 +276,10 @@ impl Count {
         namespace: &Namespace,
         mut start: Vec<u8>,
     ) -> Result<()> {
-        self.tally
-            .remove(self.buckets.remove(&start).unwrap_or_default().tally);
+        if let Some(old) = self.buckets.remove(&start) {
+            self.tally.remove(old.tally);
+            self.bucket_bytes -= BUCKET_BYTES + start.len();
+        }
         let next = self.buckets.range::<Vec<u8>, _>(&start..).next();
         let options = ScanOptions {
             start: Included(start.clone()),
@@ -258,7 +292,7 @@ impl Count {
             // Long first keys make larger buckets, so that they take at most about two bytes per key.
             if bucket.tally.keys >= BUCKET_KEYS.max(scan.key().len() as u64 / 2) {
                 let full = std::mem::replace(&mut start, scan.key().to_vec());
-                self.buckets.insert(full, std::mem::take(&mut bucket));
+                self.add_bucket(full, std::mem::take(&mut bucket));
             }
             bucket.tally.add(scan.expires_at_ms());
             self.tally.add(scan.expires_at_ms());
@@ -266,7 +300,7 @@ impl Count {
             self.first_expiry_ms = earlier(self.first_expiry_ms, scan.expires_at_ms());
         }
         if bucket.tally.keys > 0 || start.is_empty() {
-            self.buckets.insert(start, bucket);
+            self.add_bucket(start, bucket);
         }
         Ok(())
     }
@@ -285,6 +319,33 @@ mod tests {
     use super::*;
 
     #[test]
+    fn counts_stay_exact_without_room_for_their_buckets() {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = Arc::new(ManualClock::new(1_000));
+        let mut env = Env::os(2);
+        env.clock = clock.clone();
+        let db = Db::open_with(env, dir.path().join("db"), Options::default()).unwrap();
+        let ns = db.default_namespace();
+        let budget = Budget::new(&Default::default());
+        let counts = KeyCounts::new(&budget);
+        let count = || counts.count(&db, &ns, || clock.unix_ms()).unwrap().keys;
+        let mut others = budget.charge(Table::KeyCounts);
+        while others.try_add(1 << 16) {}
+        while others.try_add(1) {}
+        assert_eq!(count(), 0);
+        let mut batch = WriteBatch::new();
+        batch.put(&ns, b"stays", b"").unwrap();
+        batch.put_expiring(&ns, b"goes", b"", 2_000).unwrap();
+        db.write(batch, &WriteOptions::buffered()).unwrap();
+        assert_eq!(count(), 2);
+        drop(others);
+        assert_eq!(budget.tables().total_bytes(), 0);
+        clock.advance(Duration::from_secs(2));
+        assert_eq!(count(), 1);
+        assert_eq!(budget.tables().total_bytes(), BUCKET_BYTES);
+    }
+
+    #[test]
     #[ignore = "slow: cargo xtask test"]
     fn counts_stay_exact_and_scan_only_what_changed() {
         let dir = tempfile::tempdir().unwrap();
@@ -300,7 +361,7 @@ mod tests {
             batch.put(&ns, &key(2 * n), b"").unwrap();
         }
         db.write(batch, &WriteOptions::buffered()).unwrap();
-        let counts = KeyCounts::default();
+        let counts = KeyCounts::new(&Budget::new(&Default::default()));
         let count = || counts.count(&db, &ns, || clock.unix_ms()).unwrap();
         assert_eq!(count().keys, 10_000);
         let mut rng = Rng::new(3);

@@ -91,7 +91,7 @@ impl Redis {
         Arc::new(Self {
             backlog: Backlog::default(),
             cursors: Cursors::new(store.budget()),
-            key_counts: KeyCounts::default(),
+            key_counts: KeyCounts::new(store.budget()),
             key_summaries: Summaries::default(),
             rank_nodes: NodeCache::default(),
             indexes: Mutex::default(),

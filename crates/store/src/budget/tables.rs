@@ -51,11 +51,13 @@ pub enum Table {
     SlowLog,
     /// Published messages that wait for another node.
     Relay,
+    /// The partial counts that spare `DBSIZE` a scan.
+    KeyCounts,
 }
 
 impl Table {
     /// All tables.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Tracking,
         Self::Expiries,
         Self::Scripts,
@@ -65,6 +67,7 @@ impl Table {
         Self::WatchedKeys,
         Self::SlowLog,
         Self::Relay,
+        Self::KeyCounts,
     ];
 
     /// The name in metrics and errors.
@@ -79,6 +82,7 @@ impl Table {
             Self::WatchedKeys => "watched_keys",
             Self::SlowLog => "slow_log",
             Self::Relay => "relay",
+            Self::KeyCounts => "key_counts",
         }
     }
 
