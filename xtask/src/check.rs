@@ -10,12 +10,7 @@ use crate::{
 };
 
 /// Crates with their own dependencies, some of which (RocksDB) take longer to compile than all of FirnDB.
-const SEPARATE_CRATES: [&str; 4] = [
-    "bench/compare",
-    "bench/http",
-    "bench/micro",
-    "tests/clients/rust",
-];
+const SEPARATE_CRATES: [&str; 2] = ["bench/compare", "tests/clients/rust"];
 
 const DENY_WARNINGS: &str = "-Dwarnings";
 

@@ -138,10 +138,10 @@ Deployment (need root and python3; missing programs are installed with micromamb
   alerts [BINARY] Run the alerts and the dashboard's queries in a real Prometheus
 
 Other:
-  bench [ARGS]    Run `firn bench` in a release build
-  workloads growth|outgrow|soak|churn|collections|rivals|shards|balance FIRN ...
-                  Measure how the cost of Redis commands grows with the data and with time, what
-                  shards cost, or how the balancer spreads a store
+  bench [PART...] [--quick] [--binary FILE ...]
+                  Measure FirnDB beside its rivals, and write docs/benchmarks.md. `bench --help` has more
+  workloads growth|soak|churn|balance FIRN ...
+                  Measure how costs grow with the data and with time, or how the balancer spreads a store
 
 Packages and releases:
   package [--binary FILE] [--image] [--lintian] [--newer-glibc]
@@ -212,7 +212,7 @@ fn main() -> ExitCode {
         Some("alerts") => deployment::alerts(&words),
         Some("full-size") => ci::full_size_pool(&words),
         Some("test") => ci::pool(&words),
-        Some("bench") => cargo("bench", &["run", "--profile", "dist", "--", "bench"], rest),
+        Some("bench") => bench(rest),
         Some("workloads") => cargo(
             "workloads",
             &["run", "--package", "firn-workloads", "--"],
@@ -239,6 +239,12 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// The clients share the machine with the servers, so they are optimized too.
+fn bench(args: &[String]) -> Result {
+    let mut workloads = cargo_command("run --profile dist --package firn-workloads -- bench");
+    run("bench", workloads.args(args))
 }
 
 fn fix() -> Result {

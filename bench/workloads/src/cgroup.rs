@@ -1,4 +1,4 @@
-//! A cgroup (v1 or v2) that limits a server's memory, including its page cache, and counts and throttles its disk I/O.
+//! A cgroup (v1 or v2) that limits a server's memory, including its page cache, and counts its disk reads.
 //!
 //! It is called `firn-workloads-PID-NUMBER`. A signal leaves it behind, empty.
 
@@ -23,14 +23,6 @@ pub(crate) struct Cgroup {
     disk: String,
 }
 
-/// What a cgroup has asked of the disk.
-#[derive(Clone, Copy)]
-pub(crate) struct DiskCounts {
-    pub(crate) reads: u64,
-    pub(crate) read_bytes: u64,
-    pub(crate) written_bytes: u64,
-}
-
 fn write(dir: &Path, name: &str, text: impl ToString) -> Result {
     let path = dir.join(name);
     fs::write(&path, text.to_string())
@@ -53,7 +45,7 @@ fn disk_of(dir: &Path) -> Result<String> {
     let minor = device & 0xff | device >> 12 & 0xf_ff00;
     let mut block = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).map_err(|_| {
         format!(
-            "{} is not on a block device: choose another --dir",
+            "{} is not on a block device: set TMPDIR to a directory on a disk",
             dir.display()
         )
     })?;
@@ -103,7 +95,7 @@ impl Cgroup {
         if cgroup.memory.join(swap).exists() {
             write(&cgroup.memory, swap, swap_bytes)?;
         }
-        cgroup.throttle(None)?;
+        cgroup.count_reads()?;
         Ok(cgroup)
     }
 
@@ -121,51 +113,23 @@ impl Cgroup {
         command
     }
 
-    /// Limits reads and writes to this many bytes per second each, or lifts the limit.
-    pub(crate) fn throttle(&self, rate: Option<u64>) -> Result {
-        let rate = rate.unwrap_or(NO_THROTTLE);
-        let disk = &self.disk;
+    fn count_reads(&self) -> Result {
         if self.is_v2() {
-            return write(
-                &self.io,
-                "io.max",
-                format!("{disk} rbps={rate} wbps={rate}"),
-            );
+            return Ok(());
         }
-        write(
-            &self.io,
-            "blkio.throttle.read_bps_device",
-            format!("{disk} {rate}"),
-        )?;
-        write(
-            &self.io,
-            "blkio.throttle.write_bps_device",
-            format!("{disk} {rate}"),
-        )
+        let limit = format!("{} {NO_THROTTLE}", self.disk);
+        write(&self.io, "blkio.throttle.read_bps_device", limit)
     }
 
-    pub(crate) fn disk_counts(&self) -> Result<DiskCounts> {
-        let counters = if self.is_v2() {
-            [
-                ("io.stat", " rios="),
-                ("io.stat", " rbytes="),
-                ("io.stat", " wbytes="),
-            ]
+    /// The number of reads that the cgroup has asked of the disk.
+    pub(crate) fn disk_reads(&self) -> Result<u64> {
+        let (file, label) = if self.is_v2() {
+            ("io.stat", " rios=")
         } else {
-            [
-                ("blkio.throttle.io_serviced", " Read "),
-                ("blkio.throttle.io_service_bytes", " Read "),
-                ("blkio.throttle.io_service_bytes", " Write "),
-            ]
+            ("blkio.throttle.io_serviced", " Read ")
         };
-        let [reads, read_bytes, written_bytes] = counters.map(|(file, label)| {
-            fs::read_to_string(self.io.join(file)).map(|text| counter(&text, &self.disk, label))
-        });
-        Ok(DiskCounts {
-            reads: reads?,
-            read_bytes: read_bytes?,
-            written_bytes: written_bytes?,
-        })
+        let text = fs::read_to_string(self.io.join(file))?;
+        Ok(counter(&text, &self.disk, label))
     }
 }
 

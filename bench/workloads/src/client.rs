@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::Result;
+use crate::{ErrorReply, Result};
 
 /// A reply, without its contents.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,11 +24,6 @@ impl Client {
         Ok(Self(BufReader::new(stream)))
     }
 
-    /// Another handle of the connection, for a thread that only sends.
-    pub(crate) fn try_clone(&self) -> Result<Self> {
-        Ok(Self(BufReader::new(self.0.get_ref().try_clone()?)))
-    }
-
     /// Sends commands, whose words are separated by spaces, as one pipeline. Fails if a reply is an error.
     pub(crate) fn pipeline(&mut self, commands: &[String]) -> Result {
         self.send(&encode(commands)?)?;
@@ -37,6 +32,34 @@ impl Client {
                 .map_err(|error| format!("{command:.60}: {error}"))?;
         }
         Ok(())
+    }
+
+    /// Sends `count` encoded commands, and returns their replies as they arrived. Fails if one holds an error.
+    pub(crate) fn exchange(&mut self, request: &[u8], count: usize) -> Result<Vec<u8>> {
+        self.send(request)?;
+        let mut replies = Vec::new();
+        let mut error = None;
+        let mut pending = count;
+        while pending > 0 {
+            pending -= 1;
+            let start = replies.len();
+            self.0.read_until(b'\n', &mut replies)?;
+            let line = str::from_utf8(&replies[start..])?.trim_end();
+            let (kind, rest) = line
+                .split_at_checked(1)
+                .ok_or("the server closed the connection")?;
+            match (kind, rest.parse::<usize>()) {
+                ("-", _) => error = Some(ErrorReply(rest.to_owned())),
+                ("*", Ok(len)) => pending += len,
+                ("$", Ok(len)) => {
+                    let body = replies.len();
+                    replies.resize(body + len + 2, 0);
+                    self.0.read_exact(&mut replies[body..])?;
+                }
+                _ => {}
+            }
+        }
+        error.map_or(Ok(replies), |error| Err(error.into()))
     }
 
     /// Sends encoded commands.
@@ -79,12 +102,18 @@ impl Client {
 pub(crate) fn encode(commands: &[String]) -> Result<Vec<u8>> {
     let mut request = Vec::new();
     for command in commands {
-        write!(request, "*{}\r\n", command.split(' ').count())?;
-        for word in command.split(' ') {
-            write!(request, "${}\r\n{word}\r\n", word.len())?;
-        }
+        encode_words(&mut request, &Vec::from_iter(command.split(' ')))?;
     }
     Ok(request)
+}
+
+/// Appends one command to a request.
+pub(crate) fn encode_words(request: &mut Vec<u8>, words: &[&str]) -> Result {
+    write!(request, "*{}\r\n", words.len())?;
+    for word in words {
+        write!(request, "${}\r\n{word}\r\n", word.len())?;
+    }
+    Ok(())
 }
 
 /// A number below `limit` that looks random and depends only on `seed`.
@@ -96,11 +125,11 @@ pub(crate) fn scatter(seed: u64, limit: u64) -> u64 {
 /// Letters and digits that LZ4 cannot compress, and that depend only on `seed`.
 pub(crate) fn noise(seed: u64, len: usize) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let words = (0..).map(|at| scatter(seed.wrapping_mul(1 << 10) + at, 1 << 48));
-    let digits =
-        words.flat_map(|word| (0..8).map(move |at| (word >> (6 * at)) as usize % ALPHABET.len()));
-    digits
-        .map(|digit| char::from(ALPHABET[digit]))
-        .take(len)
-        .collect()
+    let mut text = Vec::with_capacity(len.next_multiple_of(8));
+    for at in 0..len.div_ceil(8) as u64 {
+        let word = scatter(seed.wrapping_mul(1 << 10) + at, 1 << 48);
+        text.extend((0..8).map(|at| ALPHABET[(word >> (6 * at)) as usize % ALPHABET.len()]));
+    }
+    text.truncate(len);
+    String::from_utf8(text).unwrap_or_default()
 }

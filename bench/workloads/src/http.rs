@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::Result;
+use crate::{ErrorReply, Result};
 
 /// A request's method, target and body.
 pub(crate) type Request = (&'static str, String, String);
@@ -27,7 +27,9 @@ impl Connection {
         );
         self.0.get_mut().write_all(request.as_bytes())?;
         let (mut status, mut line, mut length) = (String::new(), String::new(), 0);
-        self.0.read_line(&mut status)?;
+        if self.0.read_line(&mut status)? == 0 {
+            return Err("the server closed the connection".into());
+        }
         while self.0.read_line(&mut line)? > 2 {
             line.make_ascii_lowercase();
             if let Some(value) = line.strip_prefix("content-length:") {
@@ -42,7 +44,7 @@ impl Connection {
         } else {
             let status = status.trim_end();
             let reply = String::from_utf8_lossy(&reply);
-            Err(format!("{method} {target}: {status} {reply}").into())
+            Err(ErrorReply(format!("{method} {target}: {status} {reply}")).into())
         }
     }
 }

@@ -7,23 +7,34 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::Result;
-use crate::client::Client;
 
 /// Length of a tick in `/proc/PID/stat`, in microseconds.
 const TICK_MICROS: u64 = 10_000;
-
-/// A server is idle when it has used less than [`IDLE_CPU_TIME`] in this interval.
-const IDLE_TIME: Duration = Duration::from_millis(60);
-const IDLE_CPU_TIME: Duration = Duration::from_millis(4);
-const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Nanoseconds of CPU time, by thread ID.
 pub(crate) struct ThreadTimes(BTreeMap<OsString, u64>);
 
 impl ThreadTimes {
+    /// The CPU time of each thread. Unlike [`Server::cpu_micros`], it is not rounded to ticks.
+    pub(crate) fn of(pid: u32) -> Result<Self> {
+        let mut nanos = BTreeMap::new();
+        for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+            let thread = thread?;
+            // The thread may have ended.
+            if let Ok(counters) = fs::read_to_string(thread.path().join("schedstat")) {
+                let running = counters.split(' ').next().unwrap_or_default();
+                nanos.insert(thread.file_name(), running.parse()?);
+            }
+        }
+        if nanos.is_empty() {
+            return Err("this kernel has no /proc/PID/schedstat".into());
+        }
+        Ok(Self(nanos))
+    }
+
     /// The time that was used since `earlier`. Leaves out threads that have ended, which they do after seconds of
     /// idleness.
     pub(crate) fn since(&self, earlier: &Self) -> Duration {
@@ -91,46 +102,27 @@ impl Server {
         Self::start_command(command, None, &[flags, &["--peer-addr", &peer]].concat())
     }
 
-    /// Starts a `redis-server` with this value of `appendfsync`, and waits until it is ready.
-    pub(crate) fn start_redis(redis: &Path, fsync: &str) -> Result<Self> {
-        let mut command = Command::new(redis);
-        command.args(["--save", "", "--appendonly", "yes", "--appendfsync", fsync]);
-        Self::start_rival(command, None)
-    }
-
-    /// Starts a server that takes the flags of Redis, optionally in `data_dir`, and waits until it is ready.
-    pub(crate) fn start_rival(mut command: Command, data_dir: Option<&Path>) -> Result<Self> {
-        let dir = tempfile::tempdir()?;
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string()]);
-        command.arg("--dir").arg(data_dir.unwrap_or(dir.path()));
+    /// Starts another kind of server, which will listen at `address` and keeps its data in `dir` or elsewhere.
+    pub(crate) fn spawn(
+        mut command: Command,
+        dir: tempfile::TempDir,
+        address: &str,
+    ) -> Result<Self> {
         let program = command.get_program().to_owned();
         let child = command.stdout(Stdio::null()).spawn();
-        let mut server = Self {
+        Ok(Self {
             child: child.map_err(|error| format!("cannot run {}: {error}", program.display()))?,
             dir,
-            http: String::new(),
-            resp: address.to_string(),
-        };
-        let began = Instant::now();
-        while began.elapsed() < START_TIMEOUT && server.child.try_wait()?.is_none() {
-            let ping = |mut client: Client| client.pipeline(&["PING".into()]);
-            if Client::connect(&server.resp).and_then(ping).is_ok() {
-                return Ok(server);
-            }
-            std::thread::sleep(IDLE_TIME);
-        }
-        Err(format!("{} did not start", program.display()).into())
+            http: address.to_owned(),
+            resp: address.to_owned(),
+        })
     }
 
-    /// Waits until the server is idle. Returns its CPU times at the start of the idle interval.
-    pub(crate) fn wait_until_idle(&self) -> Result<ThreadTimes> {
-        loop {
-            let before = self.thread_times()?;
-            std::thread::sleep(IDLE_TIME);
-            if self.thread_times()?.since(&before) < IDLE_CPU_TIME {
-                return Ok(before);
-            }
+    /// Fails if the process has ended.
+    pub(crate) fn check_running(&mut self) -> Result {
+        match self.child.try_wait()? {
+            Some(status) => Err(format!("the server ended with {status}").into()),
+            None => Ok(()),
         }
     }
 
@@ -149,14 +141,6 @@ impl Server {
             return Err(format!("the server ended with {status}").into());
         }
         Ok(())
-    }
-
-    /// A counter in `/proc/PID/io`, such as `rchar`.
-    pub(crate) fn io_counter(&self, name: &str) -> Result<u64> {
-        let counters = self.proc("io")?;
-        let mut lines = counters.lines();
-        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-        Ok(value.ok_or("no such I/O counter")?.parse()?)
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -179,21 +163,12 @@ impl Server {
         Ok(ticks? * TICK_MICROS)
     }
 
-    /// The CPU time of each thread. Unlike [`Server::cpu_micros`], it is not rounded to ticks.
-    pub(crate) fn thread_times(&self) -> Result<ThreadTimes> {
-        let mut nanos = BTreeMap::new();
-        for thread in fs::read_dir(format!("/proc/{}/task", self.pid()))? {
-            let thread = thread?;
-            // The thread may have ended.
-            if let Ok(counters) = fs::read_to_string(thread.path().join("schedstat")) {
-                let running = counters.split(' ').next().unwrap_or_default();
-                nanos.insert(thread.file_name(), running.parse()?);
-            }
-        }
-        if nanos.is_empty() {
-            return Err("this kernel has no /proc/PID/schedstat".into());
-        }
-        Ok(ThreadTimes(nanos))
+    /// Whether a thread is in uninterruptible sleep.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.pid()));
+        threads.into_iter().flatten().flatten().any(|thread| {
+            fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains(") D "))
+        })
     }
 
     /// Resident memory that is not backed by files, in bytes.

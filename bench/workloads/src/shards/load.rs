@@ -70,15 +70,6 @@ impl Sample {
 }
 
 /// Runs the clients while `work` runs. Fails if a request fails.
-pub(super) fn during<const N: usize>(
-    groups: [Clients<'_>; N],
-    work: impl FnOnce() -> Result,
-) -> Result<[Sample; N]> {
-    let samples = during_all(&groups, work)?;
-    samples.try_into().map_err(|_| "a sample is missing".into())
-}
-
-/// Like [`during`], for any number of groups.
 pub(super) fn during_all(
     groups: &[Clients<'_>],
     work: impl FnOnce() -> Result,
@@ -105,16 +96,5 @@ pub(super) fn during_all(
             samples.push(Sample { latencies, elapsed });
         }
         worked.map(|()| samples)
-    })
-}
-
-/// Runs the clients for some seconds.
-pub(super) fn for_seconds<const N: usize>(
-    seconds: u64,
-    groups: [Clients<'_>; N],
-) -> Result<[Sample; N]> {
-    during(groups, || {
-        thread::sleep(Duration::from_secs(seconds));
-        Ok(())
     })
 }

@@ -24,7 +24,7 @@ use crate::text::{count, show_key};
 const NO_TYPE: &str = "none";
 /// The commands that only replicas, other nodes and the tools that set up a cluster send.
 const SERVER_COMMANDS: [&str; 5] = ["psync", "sync", "replconf", "restore-asking", "cluster"];
-/// The rates at which a server on two cores stores small keys and large collections. `docs/benchmarks.md` has them.
+/// The rates at which a server on two cores is assumed to store small keys and large collections.
 const STORED_KEYS_PER_SECOND: f64 = 80_000.0;
 const STORED_BYTES_PER_SECOND: f64 = 17e6;
 /// A copy takes this many times as long to read the keys as the check, which has fewer and smaller replies.

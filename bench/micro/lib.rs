@@ -1,1 +1,0 @@
-//! Empty library. Run the benchmarks in `benches` with `cargo bench --manifest-path bench/micro/Cargo.toml [FILTER]`.

@@ -1,0 +1,88 @@
+//! The figures of the README: one run of each `firn demo`. A figure's system is its command.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::Result;
+use crate::bench::machine;
+use crate::bench::options::Options;
+use crate::bench::report::numbers::abbreviated;
+use crate::bench::results::{P50, P99, RATE, Results, TIME};
+
+/// The `memory` of the server in `firn demo memory`.
+const MEMORY_MIB: f64 = 32.0;
+const LOAD_PERCENT: u64 = 75;
+
+fn number(row: &Value, name: &str) -> Result<f64> {
+    Ok(row[name]
+        .as_f64()
+        .ok_or(format!("a demo reported no {name} in {row}"))?)
+}
+
+fn seconds(row: &Value, name: &str) -> Result<f64> {
+    Ok(number(row, name)? / 1e3)
+}
+
+fn last_row(report: &Value, is_wanted: fn(&Value) -> bool) -> &Value {
+    let mut rows = report["rows"].as_array().into_iter().flatten();
+    rows.rfind(|row| is_wanted(row)).unwrap_or(report)
+}
+
+pub(super) fn run(options: &Options, results: &mut Results) -> Result {
+    for demo in [
+        "latency",
+        "throughput",
+        "memory",
+        "crash",
+        "load",
+        "failover",
+    ] {
+        let mut command = Command::new(&options.firn);
+        command.args(["demo", demo, "--quiet", "--format=json"]);
+        if options.is_quick {
+            let time = if demo == "failover" { "4s" } else { "1s" };
+            command.args(["--size=64MiB", "--time", time]);
+        }
+        let report: Value = serde_json::from_str(&machine::output(&mut command)?)?;
+        let last = last_row(&report, |_| true);
+        let mut add = |name: &str, metric, value| {
+            results.add(name, metric, &format!("firn demo {demo}"), value)
+        };
+        match demo {
+            "latency" => {
+                let put = last_row(&report, |row| row["request"] == "put");
+                add("median put of one client", P50, seconds(put, "p50_ms")?);
+            }
+            "throughput" => {
+                let name = format!(
+                    "100-byte values in batches of {}",
+                    number(last, "keys_per_batch")?
+                );
+                add(&name, RATE, number(last, "keys_per_second")?);
+            }
+            "memory" => {
+                let times = number(last, "data_mib")? / MEMORY_MIB;
+                let name = format!("median cold get, at {times:.0} times the memory");
+                add(&name, P50, seconds(last, "cold_p50_ms")?);
+            }
+            "crash" => {
+                let keys = abbreviated(number(last, "keys")?);
+                let name = format!("restart after `kill -9`, with {keys} keys");
+                add(&name, TIME, seconds(last, "restart_ms")?);
+            }
+            "load" => {
+                let row = last_row(&report, |row| row["load_percent"] == LOAD_PERCENT);
+                let rate = abbreviated(number(row, "offered_per_second")?);
+                let name = format!("p99 at {rate} gets and puts a second");
+                add(&name, P99, seconds(row, "p99_ms")?);
+            }
+            _ => add(
+                "pause after `kill -9` of the leader",
+                TIME,
+                seconds(&report, "gap_ms")?,
+            ),
+        }
+    }
+    Ok(())
+}

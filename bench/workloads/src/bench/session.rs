@@ -1,0 +1,185 @@
+//! Put, get, batch and range in each system's protocol. A value follows from its key's number, so reads are checked.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use crate::Result;
+use crate::client::{Client, encode, noise};
+use crate::grpc::{Channel, field};
+use crate::http::Connection;
+
+pub(super) const VALUE_BYTES: usize = 100;
+pub(super) const BATCH_KEYS: u64 = 100;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Protocol {
+    Http,
+    Grpc,
+    Etcd,
+    Resp,
+}
+
+pub(super) enum Session {
+    Http(Connection),
+    Grpc(Channel),
+    Etcd(Channel),
+    Resp(Client),
+}
+
+/// A key of 16 bytes.
+pub(super) fn key(number: u64) -> String {
+    format!("k{number:015}")
+}
+
+pub(super) fn value(number: u64) -> String {
+    noise(number, VALUE_BYTES)
+}
+
+/// Fails unless the reply holds these texts, in this order.
+pub(super) fn check(mut reply: &[u8], texts: impl IntoIterator<Item = String>) -> Result {
+    for text in texts {
+        let bytes = text.as_bytes();
+        let mut windows = reply.windows(bytes.len());
+        let Some(at) = windows.position(|window| window[0] == bytes[0] && window == bytes) else {
+            let reply = String::from_utf8_lossy(reply);
+            return Err(format!("expected {text:.40} in the reply {reply:.80}").into());
+        };
+        reply = &reply[at + bytes.len()..];
+    }
+    Ok(())
+}
+
+/// Two protobuf fields with consecutive tags.
+fn pair(tag: u8, first: &str, second: &str) -> Vec<u8> {
+    [field(tag, first), field(tag + 1, second)].concat()
+}
+
+impl Session {
+    pub(super) fn open(protocol: Protocol, address: &str) -> Result<Self> {
+        Self::open_with(protocol, address, TIMEOUT)
+    }
+
+    pub(super) fn open_with(
+        protocol: Protocol,
+        address: &str,
+        grpc_timeout: Duration,
+    ) -> Result<Self> {
+        Ok(match protocol {
+            Protocol::Http => Self::Http(Connection::open(address)?),
+            Protocol::Grpc => Self::Grpc(Channel::open(address, grpc_timeout)?),
+            Protocol::Etcd => Self::Etcd(Channel::open(address, grpc_timeout)?),
+            Protocol::Resp => Self::Resp(Client::connect(address)?),
+        })
+    }
+
+    /// Sends Redis commands as one pipeline, and returns their replies.
+    pub(super) fn commands(&mut self, commands: &[String]) -> Result<Vec<u8>> {
+        let Self::Resp(client) = self else {
+            return Err("commands need the Redis protocol".into());
+        };
+        client.exchange(&encode(commands)?, commands.len())
+    }
+
+    /// A request that needs no data.
+    pub(super) fn ping(&mut self) -> Result {
+        match self {
+            Self::Resp(_) => self.commands(&["EXISTS none".into()]).map(drop),
+            Self::Grpc(grpc) => grpc
+                .call("/firn.v1.KV/MultiGet", &field(2, "none"))
+                .map(drop),
+            _ => self.read_range("a", "b").map(drop),
+        }
+    }
+
+    pub(super) fn put(&mut self, number: u64) -> Result {
+        let key = key(number);
+        let value = value(number);
+        match self {
+            Self::Http(http) => http.send(&("PUT", format!("/v1/keys/{key}"), value))?,
+            Self::Grpc(grpc) => grpc.call("/firn.v1.KV/Put", &pair(2, &key, &value))?,
+            Self::Etcd(grpc) => grpc.call("/etcdserverpb.KV/Put", &pair(1, &key, &value))?,
+            Self::Resp(_) => self.commands(&[format!("SET {key} {value}")])?,
+        };
+        Ok(())
+    }
+
+    pub(super) fn get(&mut self, number: u64) -> Result {
+        let key = key(number);
+        let reply = match self {
+            Self::Http(http) => http.send(&("GET", format!("/v1/keys/{key}"), String::new()))?,
+            Self::Grpc(grpc) => grpc.call("/firn.v1.KV/Get", &field(2, key))?,
+            Self::Etcd(grpc) => grpc.call("/etcdserverpb.KV/Range", &field(1, key))?,
+            Self::Resp(_) => self.commands(&[format!("GET {key}")])?,
+        };
+        check(&reply, [value(number)])
+    }
+
+    /// Atomically puts the `nth` batch of a scattered order of all `keys`.
+    pub(super) fn batch(&mut self, nth: u64, keys: u64) -> Result {
+        let numbers = (0..BATCH_KEYS).map(|at| shuffled(nth * BATCH_KEYS + at, keys));
+        let pairs = numbers.map(|number| (key(number), value(number)));
+        match self {
+            Self::Http(http) => {
+                let ops = pairs.map(|(key, value)| {
+                    format!(r#"{{"op":"put","key":"{key}","value":"{value}"}}"#)
+                });
+                let body = format!(r#"{{"ops":[{}]}}"#, Vec::from_iter(ops).join(","));
+                http.send(&("POST", "/v1/batch".into(), body))?
+            }
+            Self::Grpc(grpc) => {
+                let ops = pairs.map(|(key, value)| field(2, field(3, pair(1, &key, &value))));
+                grpc.call("/firn.v1.KV/Batch", &Vec::from_iter(ops).concat())?
+            }
+            Self::Etcd(grpc) => {
+                let ops = pairs.map(|(key, value)| field(2, field(2, pair(1, &key, &value))));
+                grpc.call("/etcdserverpb.KV/Txn", &Vec::from_iter(ops).concat())?
+            }
+            Self::Resp(_) => {
+                let mut command = "MSET".to_owned();
+                for (key, value) in pairs {
+                    write!(command, " {key} {value}")?;
+                }
+                self.commands(&[command])?
+            }
+        };
+        Ok(())
+    }
+
+    pub(super) fn range(&mut self, first: u64, count: u64) -> Result {
+        let reply = self.read_range(&key(first), &key(first + count))?;
+        check(&reply, (first..first + count).map(value))
+    }
+
+    fn read_range(&mut self, start: &str, end: &str) -> Result<Vec<u8>> {
+        match self {
+            Self::Http(http) => http.send(&(
+                "GET",
+                format!("/v1/range?start={start}&end={end}"),
+                String::new(),
+            )),
+            Self::Grpc(grpc) => grpc.call("/firn.v1.KV/Range", &field(2, pair(1, start, end))),
+            Self::Etcd(grpc) => grpc.call("/etcdserverpb.KV/Range", &pair(1, start, end)),
+            Self::Resp(_) => Err("the Redis protocol has no ranges of keys".into()),
+        }
+    }
+}
+
+/// The number at this position of a scattered order of `0..count`.
+pub(super) fn shuffled(position: u64, count: u64) -> u64 {
+    const PRIME: u64 = 2_654_435_761;
+    position % count * PRIME % count
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_must_hold_all_values_in_order() {
+        let reply = format!("[{},{}]", value(1), value(2)).into_bytes();
+        assert!(check(&reply, [1, 2].map(value)).is_ok());
+        assert!(check(&reply, [2, 1].map(value)).is_err());
+        assert!(check(&reply, [1, 2, 3].map(value)).is_err());
+    }
+}
