@@ -9,7 +9,7 @@ use firn_api::status::{ClusterHealth, MemberHealth};
 use firn_client::blocking::Client;
 use serde_json::{Value, json};
 
-use self::directory::{CloneArgs, RejoinArgs, ResumeArgs, StateArgs};
+use self::directory::{CloneArgs, RejoinArgs, ResetTimeArgs, ResumeArgs, StateArgs};
 use self::node_name::NodeName;
 use self::recover::RecoverArgs;
 use self::resize::ResizeArgs;
@@ -27,8 +27,8 @@ mod resize;
 
 /// Show and change cluster membership
 ///
-/// `init`, `join`, `state`, `clone`, `recover`, `resume` and `rejoin` work on a data directory. The other commands
-/// contact any node.
+/// `init`, `join`, `state`, `clone`, `recover`, `resume`, `rejoin` and `reset-time` work on a data directory. The other
+/// commands contact any node.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Three nodes on one machine:\n  firn serve --data-dir d1 --peer-addr 127.0.0.1:7001 --init-cluster\n  firn serve --data-dir d2 --http 127.0.0.1:8082 --resp off --peer-addr 127.0.0.1:7002 --join 127.0.0.1:8080\n  firn serve --data-dir d3 --http 127.0.0.1:8083 --resp off --peer-addr 127.0.0.1:7003 --join 127.0.0.1:8080"
@@ -150,7 +150,8 @@ pub(crate) enum ClusterAction {
     ///
     /// Use this only after a permanent loss of quorum. All entries in this node's log are kept, committed or not.
     /// Acknowledged writes that only the lost nodes had are lost. The command asks the old members first, and is
-    /// refused while they have a quorum. They are fenced when they reach the new cluster. For a drill, use `clone`.
+    /// refused while they have a quorum. They are fenced when they reach the new cluster, even if they were only cut
+    /// off. For a drill, use `clone`.
     Recover(RecoverArgs),
     /// Copy a stopped node or a checkpoint into a separate store, for a drill or for staging
     ///
@@ -163,6 +164,11 @@ pub(crate) enum ClusterAction {
     Resume(ResumeArgs),
     /// Set the data of a stopped node aside, so that it joins as a new node at its next start
     Rejoin(RejoinArgs),
+    /// Make a stopped node forget how far cluster time is behind its wall clock
+    ///
+    /// Stop all nodes, and run it for each. Cluster time then jumps to the wall clocks, and keys expire that much
+    /// sooner.
+    ResetTime(ResetTimeArgs),
 }
 
 /// Maximum number of nodes to try when following redirects to the leader.
@@ -239,6 +245,7 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
         ClusterAction::State(args) => directory::state(&args),
         ClusterAction::Resume(args) => directory::resume(&args),
         ClusterAction::Rejoin(args) => directory::rejoin(&args),
+        ClusterAction::ResetTime(args) => directory::reset_time(&args),
     }
 }
 

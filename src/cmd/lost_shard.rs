@@ -49,6 +49,10 @@ pub(crate) struct LostShardArgs {
     /// Restore point, in the formats of `firn restore --at` [default: the end of the shard's backups]
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
+    /// Go on although the shard is removed already, as after an interruption; also restores the keys that clients have
+    /// deleted since
+    #[arg(long)]
+    resume: bool,
     /// Skip the confirmation prompt
     #[arg(long, short)]
     yes: bool,
@@ -68,6 +72,14 @@ pub(super) fn run(args: &LostShardArgs) -> Result<()> {
     let client = client.deadline(REMOVAL_TIMEOUT);
     let status = client.shards()?;
     check_store(&status, shard)?;
+    if !args.resume && status.shards.iter().all(|it| it.shard != shard) {
+        let detail = format!(
+            "the store has no shard {shard}. If it had one, a restore now would also bring back the keys that clients \
+             have deleted since its removal; nothing was changed"
+        );
+        return Err(Failure::new(Exit::Refused, detail)
+            .advise("if its keys are still missing, pass --resume"));
+    }
     let scratch = host::temp_dir("firn-restore")?;
     let last_ranges = last_ranges(args, &status)?;
     let restored = restore(
@@ -104,7 +116,7 @@ pub(super) fn run(args: &LostShardArgs) -> Result<()> {
     }
     require_none(&report.problems)?;
     note(format_args!(
-        "removed shard {shard}; if the restore is interrupted, run the command again"
+        "removed shard {shard}; if the restore is interrupted, run the command again with --resume"
     ));
     // A range may have moved to the lost shard after the restore point.
     for (dir, _) in restored.shards.values() {
@@ -341,7 +353,7 @@ fn warn_if_large(backup: &Store, key: &[u8]) -> Result<()> {
         if !entry.part().is_last() {
             warn(format_args!(
                 "warning: the large collection {} exists, and stays. If an interrupted run was writing it, rename it \
-                 and run the command again",
+                 and run the command again with --resume",
                 crate::text::escape(key)
             ));
         }

@@ -251,15 +251,15 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
 /// Says what the restore of a cluster has become.
 fn report(outcome: Outcome, intent: Intent) -> Result<()> {
     match outcome {
-        Outcome::Clone(cause) if intent != Intent::Clone => output::warn(format_args!(
-            "this is a clone, and replaces no cluster, because {cause}. If it uploads beside the original's backups, \
-             a later restore may choose its data; for a drill, restore with --clone"
-        )),
-        Outcome::Clone(cause) => output::note(format_args!(
-            "this is a clone, and replaces no cluster, because {cause}"
-        )),
+        Outcome::Clone(_) if intent == Intent::Clone => {
+            output::note(format_args!("this is a clone, and replaces no cluster"));
+        }
+        Outcome::Clone(_) | Outcome::Unclear(_) => {
+            output::warn(format_args!("{}", outcome.warning().unwrap_or_default()));
+        }
         Outcome::Replace => output::warn(format_args!(
-            "started as a cluster, this replaces the original and fences its nodes; for a drill, restore with --clone"
+            "started as a cluster, this replaces the original and fences its nodes, even if they are only cut off; for \
+             a drill, restore with --clone"
         )),
         Outcome::Refuse(cause) => {
             let advice = "the data is restored, but fenced. Stop that cluster, and run `firn cluster resume` on each \

@@ -128,6 +128,21 @@ impl Client {
         }
     }
 
+    /// Blocking version of [`client::Client::administering`].
+    ///
+    /// ```
+    /// # firn_testkit::example::one_node().run_blocking(|client| {
+    /// assert_eq!(client.administering(0).cluster()?.role, "leader");
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn administering(&self, shard: u16) -> Self {
+        Self {
+            inner: self.inner.administering(shard),
+            runtime: Arc::clone(&self.runtime),
+        }
+    }
+
     /// Blocking version of [`client::Client::command`].
     ///
     /// ```

@@ -247,6 +247,7 @@ impl Builder {
         Ok(Client {
             transport,
             namespace: "default".into(),
+            administered_shard: None,
         })
     }
 }
@@ -256,6 +257,8 @@ impl Builder {
 pub struct Client {
     pub(crate) transport: Transport,
     namespace: String,
+    /// Set by [`Client::administering`].
+    pub(crate) administered_shard: Option<u16>,
 }
 
 impl Client {

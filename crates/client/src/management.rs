@@ -313,7 +313,7 @@ impl Client {
     /// # Errors
     /// The server is not a cluster node. Otherwise fails like [`Client::get`].
     pub async fn cluster(&self) -> Result<ClusterReply> {
-        self.json(ApiRequest::new(Method::GET, "/v1/cluster".into()))
+        self.json(ApiRequest::new(Method::GET, self.cluster_target("cluster")))
             .await
     }
 
@@ -329,12 +329,37 @@ impl Client {
     /// # Errors
     /// The server runs a release without this route. Otherwise fails like [`Client::get`].
     pub async fn status(&self) -> Result<StatusReply> {
-        self.json(ApiRequest::new(Method::GET, "/v1/status".into()))
+        self.json(ApiRequest::new(Method::GET, self.cluster_target("status")))
             .await
     }
 
+    /// Returns a client whose requests about a cluster, its health and its members are answered by the leader of
+    /// `shard`. The server passes them on, for administrators only. A cluster without shards is shard 0.
+    ///
+    /// ```
+    /// # firn_testkit::example::one_node().run(async |client| {
+    /// assert_eq!(client.administering(0).cluster().await?.role, "leader");
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn administering(&self, shard: u16) -> Self {
+        let mut client = self.clone();
+        client.administered_shard = Some(shard);
+        client
+    }
+
+    fn cluster_target(&self, route: &str) -> String {
+        match self.administered_shard {
+            Some(shard) => format!("/v1/{route}?shard={shard}"),
+            None => format!("/v1/{route}"),
+        }
+    }
+
     async fn change_cluster(&self, action: &str, body: NodeBody) -> Result<ApiResponse> {
-        let mut call = ApiRequest::new(Method::POST, format!("/v1/cluster/{action}"));
+        let mut call = ApiRequest::new(
+            Method::POST,
+            self.cluster_target(&format!("cluster/{action}")),
+        );
         call.body = encode(&body)?;
         self.transport.call(call).await
     }
@@ -448,7 +473,7 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::promote`].
     pub async fn check_replicas(&self) -> Result<u64> {
-        let call = ApiRequest::new(Method::POST, "/v1/cluster/check".into());
+        let call = ApiRequest::new(Method::POST, self.cluster_target("cluster/check"));
         let reply: firn_api::status::CheckProgress = self.json(call).await?;
         Ok(reply.id)
     }

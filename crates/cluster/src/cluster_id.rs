@@ -6,7 +6,7 @@ use firn_io::Env;
 use firn_io::rng::mix;
 use serde::{Deserialize, Serialize};
 
-/// The bits that the IDs of all copies under one `cluster_id` have in common.
+/// The bits that the IDs of all clusters under one `cluster_id` have in common.
 const FAMILY_BITS: u64 = 0xffff_ffff_0000_0000;
 
 /// Permanent ID of a cluster. Nodes with different cluster IDs never communicate.
@@ -63,14 +63,12 @@ impl ClusterId {
         Self(env.entropy.next_u64().max(1))
     }
 
-    /// The ID of a new cluster whose `cluster_id` is `setting`. A copy of another cluster's data often comes with that
-    /// cluster's settings, so it gets an ID of its own, which the setting [accepts](Self::accepts).
-    pub fn of_new_cluster(setting: Option<Self>, is_copy: bool, random: Self) -> Self {
-        match setting {
-            None => random,
-            Some(setting) if is_copy => Self(setting.family() | random.0 & !FAMILY_BITS),
-            Some(setting) => setting,
-        }
+    /// The ID of a new cluster whose `cluster_id` is `setting`. Settings get copied, so every cluster has an ID of its
+    /// own, which the setting [accepts](Self::accepts).
+    pub fn of_new_cluster(setting: Option<Self>, random: Self) -> Self {
+        setting.map_or(random, |setting| {
+            Self(setting.family() | random.0 & !FAMILY_BITS)
+        })
     }
 
     /// Whether a node that has this ID as its `cluster_id` may belong to `cluster`.
@@ -88,15 +86,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_never_gets_the_configured_id_but_is_accepted() {
+    fn a_new_cluster_never_gets_the_configured_id_but_is_accepted() {
         let setting = ClusterId(1);
-        let new =
-            |is_copy, random| ClusterId::of_new_cluster(Some(setting), is_copy, ClusterId(random));
-        assert_eq!(new(false, 7), setting);
+        let new = |random| ClusterId::of_new_cluster(Some(setting), ClusterId(random));
         // Existing directories depend on the upper half.
-        assert_eq!(new(true, 7).to_string(), "5692161d00000007");
-        assert!(setting.accepts(new(true, 7)));
-        assert!(!new(true, 8).accepts(new(true, 7)));
+        assert_eq!(new(7).to_string(), "5692161d00000007");
+        assert!(setting.accepts(new(7)));
+        assert!(setting.accepts(setting), "as founded by an earlier release");
+        assert!(!new(8).accepts(new(7)));
         assert!(!setting.accepts(ClusterId(2)));
     }
 }

@@ -14,6 +14,8 @@
 //!    is left. So a cluster whose directories were all restored still gets a leader.
 //! 4. **A node that returns to a quorum that has gone on from older copies is fenced,** and takes no entry from it
 //!    before. The two histories may have the same log IDs, so Raft would mix them.
+//! 5. **The membership of an older copy is old too,** so it also counts the voters of the member with the best log. If
+//!    it takes itself for the only voter, it cannot abstain, and is fenced instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,6 +70,8 @@ pub struct Progress {
     pub seen: BTreeMap<NodeId, u64>,
     /// The peer addresses in its membership.
     pub addresses: BTreeMap<NodeId, String>,
+    /// The voters in its membership. Release 0.1.2 reports none.
+    pub voters: BTreeSet<NodeId>,
 }
 
 /// With whom a node that has gone back exchanges votes. `own` is its last entry, and `voters` are the other voters.

@@ -3,7 +3,7 @@
 //! | Intent | The original has a quorum within reach | It has none |
 //! |---|---|---|
 //! | clone | a clone, which asks nobody | the same |
-//! | none, for a restore | a clone | a replacement; a clone if the backups name no members |
+//! | none, for a restore | a clone | a replacement, unless that is [unclear](Outcome::Unclear) |
 //! | none, for a recovery | refused | a replacement |
 //! | replace | refused | a replacement |
 //! | force | a replacement | a replacement |
@@ -102,12 +102,41 @@ pub struct Replacement {
 /// What becomes of a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A separate store, for this reason.
+    /// A separate store, which stays away from the original's backups, for this reason.
     Clone(String),
+    /// A restore that may be either, for this reason. It fences nobody, in case it is a drill. It may upload beside the
+    /// original's backups, in case that is lost.
+    Unclear(String),
     /// The successor of the original.
     Replace,
     /// Nothing, for this reason.
     Refuse(String),
+}
+
+impl Outcome {
+    /// What the operator must know about a restore that replaces nothing.
+    pub fn warning(&self) -> Option<String> {
+        match self {
+            Self::Clone(cause) => Some(format!(
+                "this is a clone, because {cause}. It replaces no cluster, and makes no backups until it has a \
+                 backup.to of its own. To take the original's place, stop that and restore with --replace"
+            )),
+            Self::Unclear(cause) => Some(format!(
+                "this replaces no cluster, because {cause}. If it uploads beside the original's backups, a later \
+                 restore may choose its data; for a drill, restore with --clone"
+            )),
+            Self::Replace | Self::Refuse(_) => None,
+        }
+    }
+
+    /// The outcome for all shards of a store: one living original decides for all.
+    pub fn of_store(shards: Vec<Self>) -> Option<Self> {
+        shards.into_iter().min_by_key(|outcome| match outcome {
+            Self::Clone(_) | Self::Refuse(_) => 0,
+            Self::Unclear(_) => 1,
+            Self::Replace => 2,
+        })
+    }
 }
 
 impl Replacement {
@@ -124,24 +153,34 @@ impl Replacement {
         &self.members.0
     }
 
-    /// Whether it is a restore without an intent, which becomes a clone in case of doubt.
-    pub(crate) fn may_become_clone(&self) -> bool {
-        self.intent == Intent::Unstated && self.position.is_none()
-    }
-
-    /// Applies the table above to the answers of [`Replacement::members_to_ask`].
-    pub fn outcome(&self, answers: &Answers) -> Outcome {
+    /// Applies the table above to the answers of [`Replacement::members_to_ask`]. `cluster_id` is the setting.
+    pub fn outcome(&self, answers: &Answers, cluster_id: Option<ClusterId>) -> Outcome {
         let cluster = self.cluster;
         if self.intent == Intent::Clone {
             return Outcome::Clone("a clone was asked for".into());
         }
-        if self.may_become_clone() && self.members.0.is_empty() {
-            return Outcome::Clone(format!(
+        let obstacle = self.obstacle(answers);
+        if self.is_stated() || self.position.is_some() {
+            return obstacle.map_or(Outcome::Replace, Outcome::Refuse);
+        }
+        if let Some(finding) = obstacle {
+            return Outcome::Clone(finding);
+        }
+        if self.members.0.is_empty() {
+            return Outcome::Unclear(format!(
                 "the backups do not name the members of the cluster {cluster}"
             ));
         }
+        if cluster_id.is_some_and(|own| !own.accepts(cluster)) {
+            return Outcome::Unclear("cluster_id names another cluster".into());
+        }
+        Outcome::Replace
+    }
+
+    /// Why the original must not be replaced.
+    pub(crate) fn obstacle(&self, answers: &Answers) -> Option<String> {
         if self.intent == Intent::Force || !self.has_quorum(answers) {
-            return Outcome::Replace;
+            return None;
         }
         let running = self
             .members
@@ -149,13 +188,10 @@ impl Replacement {
             .iter()
             .filter(|old| answers.contains_key(&old.node));
         let addresses = Vec::from_iter(running.map(|old| old.peer.as_str())).join(", ");
-        let finding =
-            format!("the cluster {cluster} still has a quorum, and answers at {addresses}");
-        if self.may_become_clone() {
-            Outcome::Clone(finding)
-        } else {
-            Outcome::Refuse(finding)
-        }
+        Some(format!(
+            "the cluster {} still has a quorum, and answers at {addresses}",
+            self.cluster
+        ))
     }
 
     fn has_quorum(&self, answers: &Answers) -> bool {

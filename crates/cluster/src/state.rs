@@ -33,7 +33,7 @@ pub struct State {
     pub standby_ms: Option<u64>,
     /// The login settings that the node has had.
     pub logins: Option<String>,
-    /// The cluster whose data this one has started from as a clone.
+    /// The cluster whose data this one has started from without replacing it.
     pub clone_of: Option<ClusterId>,
     /// On the first node of a replacement, its record.
     pub replacement: Option<Replacement>,
@@ -69,33 +69,33 @@ impl State {
         self.replacement.as_ref().filter(|it| !it.is_confirmed)
     }
 
-    /// Makes a restored or recovered directory a clone or a replacement, or fences it. `answers` are those of the
-    /// [members to ask](Replacement::members_to_ask), and `cluster_id` is the setting. Call it before the node starts.
-    pub fn settle(
-        &mut self,
-        replacement: Replacement,
-        answers: &Answers,
-        cluster_id: Option<ClusterId>,
-    ) -> Outcome {
+    /// Records what a restored database is, before it becomes a node.
+    pub fn settle(&mut self, replacement: Replacement, outcome: &Outcome) {
         let original = replacement.cluster;
-        let mut outcome = replacement.outcome(answers);
-        if replacement.may_become_clone() && cluster_id.is_some_and(|own| !own.accepts(original)) {
-            outcome = Outcome::Clone("cluster_id names another cluster".into());
-        }
         self.replacement = Some(replacement);
         self.predecessors.insert(original);
-        match &outcome {
+        match outcome {
             Outcome::Replace => {}
             Outcome::Refuse(finding) => {
                 self.fence = Some(Fence::new(Reason::OriginalServes, finding))
             }
-            Outcome::Clone(_) => {
+            Outcome::Clone(_) | Outcome::Unclear(_) => {
                 self.replacement = None;
                 self.predecessors.clear();
                 self.clone_of = Some(original);
             }
         }
-        outcome
+    }
+
+    /// Fences a node that is about to run for the first time, if it must not replace its original. `answers` are those
+    /// of the [members to ask](Replacement::members_to_ask).
+    pub fn check_original(&mut self, answers: &Answers) {
+        if let Some(finding) = self
+            .pending_replacement()
+            .and_then(|it| it.obstacle(answers))
+        {
+            self.fence = Some(Fence::new(Reason::OriginalServes, &finding));
+        }
     }
 
     /// The replacement that a recovery of this node of `cluster` makes. Its log ends at `position`.
@@ -129,7 +129,7 @@ impl State {
         replacement: Replacement,
         answers: &Answers,
     ) -> Result<(), String> {
-        if let Outcome::Refuse(finding) | Outcome::Clone(finding) = replacement.outcome(answers) {
+        if let Some(finding) = replacement.obstacle(answers) {
             return Err(format!(
                 "{finding}. Nothing was changed. For a drill or a staging copy, run `firn cluster clone`. To replace \
                  that cluster, stop its nodes first, or pass --force"

@@ -23,7 +23,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The comparison in one cluster.
 struct Running {
     shard: Option<u16>,
-    /// A client for each node. Any of them may stop because it differs.
+    /// The ways to ask for the progress. Any node may stop because it differs.
     clients: Vec<Client>,
     id: u64,
     progress: CheckProgress,
@@ -31,12 +31,20 @@ struct Running {
 }
 
 impl Running {
-    fn start(member: &MemberArgs, shard: Option<u16>, addresses: &[String]) -> Result<Self> {
-        let mut started = Err(Failure::new(
-            Exit::Unreachable,
-            "no node of a shard advertises an HTTP address",
-        ));
+    /// Starts it through `server`. A node of an earlier release passes nothing on, so the `addresses` are tried next.
+    fn start(
+        member: &MemberArgs,
+        server: &str,
+        shard: Option<u16>,
+        addresses: &[String],
+    ) -> Result<Self> {
+        let relay = Client::build(member.tls.builder(server)?.retries(0))?;
+        let relay = relay.administering(shard.unwrap_or_default());
+        let mut started = relay.check_replicas().map_err(Failure::from);
         let mut clients = Vec::new();
+        if started.is_ok() {
+            clients.push(relay.deadline(POLL_TIMEOUT));
+        }
         for address in addresses {
             started =
                 started.or_else(|_| send_to_leader_of(member, address, Client::check_replicas));
@@ -92,21 +100,16 @@ fn start_all(member: &MemberArgs) -> Result<(Vec<Running>, bool)> {
     if shards.is_empty() {
         let mut addresses = urls(members.iter().map(|it| &it.http).collect());
         addresses.insert(0, server.clone());
-        return Ok((vec![Running::start(member, None, &addresses)?], true));
+        return Ok((
+            vec![Running::start(member, &server, None, &addresses)?],
+            true,
+        ));
     }
     let mut all = Vec::new();
     let mut is_complete = true;
     for shard in &shards {
-        let mut addresses = urls(shard.members.iter().map(|it| &it.http).collect());
-        // The credentials may be valid only on the server itself.
-        if shard
-            .members
-            .iter()
-            .any(|it| members.iter().any(|own| own.peer == it.address))
-        {
-            addresses.insert(0, server.clone());
-        }
-        match Running::start(member, Some(shard.shard), &addresses) {
+        let addresses = urls(shard.members.iter().map(|it| &it.http).collect());
+        match Running::start(member, &server, Some(shard.shard), &addresses) {
             Ok(running) => all.push(running),
             Err(failure) => {
                 warn(format_args!("shard {} is not checked:", shard.shard));

@@ -1,11 +1,11 @@
-//! `firn cluster state`, `clone`, `resume` and `rejoin`, which work on a node's directory.
+//! `firn cluster state`, `clone`, `resume`, `rejoin` and `reset-time`, which work on a node's directory.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use firn_io::Env;
-use firn_server::cluster::stopped::{self, NodeDir};
+use firn_server::cluster::stopped::{self, Kept, NodeDir};
 use firn_server::config::Machine;
 use firn_server::serve::ServeError;
 use serde_json::{Value, json};
@@ -57,6 +57,13 @@ pub(crate) struct RejoinArgs {
     /// Skip the confirmation prompt
     #[arg(long, short)]
     yes: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ResetTimeArgs {
+    /// Data directory; it must not be in use by a server
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    data_dir: PathBuf,
 }
 
 fn existing(dir: &Path) -> Result<PathBuf> {
@@ -157,13 +164,29 @@ pub(super) fn rejoin(args: &RejoinArgs) -> Result<()> {
     let kept =
         stopped::rejoin(&Env::os(2), &dir, &options, !args.discard).map_err(ServeError::from)?;
     if let Some(kept) = kept {
+        let (kept, contents) = match kept {
+            Kept::Database(dir) => (
+                dir,
+                "the node's data, and `firn export --data-dir` reads it",
+            ),
+            Kept::Files(dir) => (
+                dir,
+                "the node's files as they were, because HOME was missing or damaged",
+            ),
+        };
         let mut out = output::stdout();
         writeln!(out, "{}", kept.display())?;
         out.flush()?;
-        note(format_args!(
-            "that directory has the node's data, and `firn export --data-dir` reads it"
-        ));
+        note(format_args!("that directory has {contents}"));
     }
     note(format_args!("start the node with --join"));
+    Ok(())
+}
+
+pub(super) fn reset_time(args: &ResetTimeArgs) -> Result<()> {
+    stopped::reset_time(&Env::os(1), &existing(&args.data_dir)?).map_err(ServeError::from)?;
+    note(format_args!(
+        "the node goes by its wall clock; do the same for all nodes before you start one"
+    ));
     Ok(())
 }

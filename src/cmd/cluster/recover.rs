@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use firn_backup::catalog::utc;
-use firn_cluster::{ClusterId, Identity, Reason};
+use firn_cluster::{ClusterId, Identity, Intent, Reason};
 use firn_io::Env;
 use firn_replica::LogId;
 use firn_replica::adopt::Recovered;
@@ -67,7 +67,8 @@ pub(super) fn run(args: &RecoverArgs) -> Result<()> {
         None => "writes that only other nodes had are lost".into(),
     };
     let warning = format!(
-        "this turns {shown} into a single-node cluster, which replaces the old one and fences its nodes; {missing}"
+        "this turns {shown} into a single-node cluster, which replaces the old one and fences its nodes, even if they \
+         are only cut off; {missing}"
     );
     confirm(args.yes, &warning)?;
     let config = args.replace.node_config()?;
@@ -77,6 +78,13 @@ pub(super) fn run(args: &RecoverArgs) -> Result<()> {
     writeln!(out, "cluster {} node {}", identity.cluster, identity.node)?;
     out.flush()?;
     describe(identity.node, &found);
+    if args.replace.intent() == Intent::Unstated {
+        warn(format_args!(
+            "warning: no quorum of the old members has answered, so they count as lost. If they are only cut off, this \
+             node STOPS THEM ALL once it runs and they reach it. If this is a drill, do not start it: run `firn \
+             cluster clone --data-dir {shown} TARGET`, and start that"
+        ));
+    }
     if complete_until_ms.is_some() {
         warn(format_args!("{missing}"));
     }

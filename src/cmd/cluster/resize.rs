@@ -7,6 +7,9 @@
 //! 3. Wait until each cluster has all its voters. Nodes join by themselves.
 //! 4. Enable sharding, and add a missing cluster as a shard.
 //!
+//! All requests go through one remaining host that accepts the credentials. The command contacts a leader itself only
+//! if that host cannot pass them on, as in an earlier release.
+//!
 //! # Invariants
 //!
 //! * **The command keeps no state.** If it is killed after any step, the next run continues from there.
@@ -94,9 +97,21 @@ impl From<Failure> for Unfinished {
     }
 }
 
+fn no_leader(first_reason: Option<String>) -> Unfinished {
+    Unfinished::Waiting(format!(
+        "no node knows a leader; {}",
+        first_reason.unwrap_or_default()
+    ))
+}
+
+fn electing(view: &ClusterReply) -> Unfinished {
+    let trouble = view.trouble.as_deref();
+    Unfinished::Waiting(trouble.unwrap_or("an election is in progress").into())
+}
+
 type Step<T = ()> = std::result::Result<T, Unfinished>;
 
-/// The leader of a cluster, and its view.
+/// A client whose requests reach the leader of a cluster, and that leader's view.
 struct Leader {
     client: Client,
     view: ClusterReply,
@@ -108,6 +123,8 @@ struct Resize<'a> {
     groups: u16,
     /// The drain jobs that this run has started. If one fails, a new one would fail too.
     drain_jobs: BTreeSet<u64>,
+    /// The host that has served the last round.
+    entry: Option<Position>,
 }
 
 pub(super) fn run(args: &ResizeArgs) -> Result<()> {
@@ -127,6 +144,7 @@ pub(super) fn run(args: &ResizeArgs) -> Result<()> {
         args,
         groups,
         drain_jobs: BTreeSet::new(),
+        entry: None,
     };
     resize.run_rounds()?;
     let bound = if args.shrink_only { "at most " } else { "" };
@@ -171,12 +189,7 @@ impl Resize<'_> {
     }
 
     fn round(&mut self) -> Step {
-        let first = self.leader_of(0)?;
-        let store = match first.client.shards() {
-            Ok(store) => store,
-            Err(error) if error.code() == Some(Code::Unsupported) => ShardStatus::default(),
-            Err(error) => return Err(error.into()),
-        };
+        let (entry, store) = self.enter()?;
         for shard in &store.shards {
             self.refuse_mixed(shard)?;
         }
@@ -185,7 +198,7 @@ impl Resize<'_> {
             group.is_some_and(|group| group >= self.groups)
         };
         if let Some(shard) = store.shards.iter().rfind(is_surplus) {
-            let work = self.retire(&first.client, &store, shard)?;
+            let work = self.retire(&entry, &store, shard)?;
             return Err(Unfinished::Working(work));
         }
         for group in 0..self.groups {
@@ -196,7 +209,16 @@ impl Resize<'_> {
             if self.args.shrink_only && group > 0 && shard.is_none() {
                 continue;
             }
-            let leader = self.leader_of(group)?;
+            let is_new = group > 0 && shard.is_none_or(|shard| shard.state == "joining");
+            let leader = match self.leader_of(&entry, &store, group) {
+                // It gets the store's users only as a shard. A node that joins is ready once it is a voter.
+                Err(Unfinished::Waiting(_))
+                    if is_new && !self.args.shrink_only && self.are_ready(group) =>
+                {
+                    return Err(Unfinished::Working(self.add_shard(&entry, &store, group)?));
+                }
+                found => found?,
+            };
             self.promote_remaining(group, &leader)?;
             self.remove_surplus_member(group, &leader)?;
             self.remove_surplus_standby(&leader)?;
@@ -204,8 +226,8 @@ impl Resize<'_> {
                 continue;
             }
             self.require_voters(group, &leader.view)?;
-            if group > 0 && shard.is_none_or(|shard| shard.state == "joining") {
-                let work = self.add_shard(&first.client, &store, group)?;
+            if is_new {
+                let work = self.add_shard(&entry, &store, group)?;
                 return Err(Unfinished::Working(work));
             }
         }
@@ -217,9 +239,80 @@ impl Resize<'_> {
         Ok(Client::build(builder)?.deadline(REQUEST_TIMEOUT))
     }
 
-    /// Finds a cluster's leader through the hosts that remain.
-    fn leader_of(&self, group: u16) -> Step<Leader> {
+    /// Finds a remaining host of the store that accepts the credentials, and reads the shards there.
+    fn enter(&mut self) -> Step<(Client, ShardStatus)> {
+        let nodes = self.args.nodes;
+        let hosts =
+            (0..self.groups).flat_map(|group| (0..nodes).map(move |node| Position { group, node }));
         let mut first_reason = None;
+        for at in self.entry.take().into_iter().chain(hosts) {
+            match self.enter_at(at) {
+                Err(Unfinished::Waiting(reason)) => {
+                    first_reason.get_or_insert(format!("{}: {reason}", self.args.hosts.url(at)));
+                }
+                found => {
+                    self.entry = Some(at);
+                    return found;
+                }
+            }
+        }
+        Err(no_leader(first_reason))
+    }
+
+    fn enter_at(&self, at: Position) -> Step<(Client, ShardStatus)> {
+        let client = self.connect(&self.args.hosts.url(at))?;
+        let view = client.deadline(PROBE_TIMEOUT).cluster()?;
+        if view.leader.is_none() {
+            return Err(electing(&view));
+        }
+        let store = match client.shards() {
+            Ok(store) => store,
+            Err(error) if error.code() == Some(Code::Unsupported) => ShardStatus::default(),
+            Err(error) => return Err(error.into()),
+        };
+        if at.group > 0 && self.shard_at(&store, 0).is_none() {
+            return Err(Unfinished::Waiting("it is no shard of the store".into()));
+        }
+        Ok((client, store))
+    }
+
+    /// The number of the shard that has a node in a group of hosts.
+    fn shard_at(&self, store: &ShardStatus, group: u16) -> Option<u16> {
+        let is_in_group = |address: &str| {
+            self.args
+                .hosts
+                .position_of(address)
+                .is_some_and(|at| at.group == group)
+        };
+        let mut shards = store.shards.iter().filter(|shard| shard.state != "joining");
+        let found = shards.find(|shard| shard.members.iter().any(|it| is_in_group(&it.http)));
+        found.map(|shard| shard.shard)
+    }
+
+    /// Whether all remaining hosts of a group are ready. That question needs no login.
+    fn are_ready(&self, group: u16) -> bool {
+        (0..self.args.nodes).all(|node| {
+            let client = self.connect(&self.args.hosts.url(Position { group, node }));
+            client.is_ok_and(|client| client.deadline(PROBE_TIMEOUT).ready().is_ok())
+        })
+    }
+
+    /// Reaches a cluster's leader through `entry`, or else through its hosts that remain.
+    fn leader_of(&self, entry: &Client, store: &ShardStatus, group: u16) -> Step<Leader> {
+        let mut first_reason = None;
+        let unsharded = (group == 0 && store.shards.is_empty()).then_some(0);
+        if let Some(shard) = self.shard_at(store, group).or(unsharded) {
+            let client = entry.administering(shard);
+            match client.deadline(PROBE_TIMEOUT).cluster() {
+                Ok(view) => return Ok(Leader { client, view }),
+                Err(error)
+                    if matches!(
+                        error.code(),
+                        Some(Code::UnknownParameter | Code::Unsupported)
+                    ) => {}
+                Err(error) => first_reason = Some(format!("shard {shard}: {error}")),
+            }
+        }
         for node in 0..self.args.nodes {
             let url = self.args.hosts.url(Position { group, node });
             match self.leader_through(&url) {
@@ -229,25 +322,18 @@ impl Resize<'_> {
                 found => return found,
             }
         }
-        Err(Unfinished::Waiting(format!(
-            "no node knows a leader; {}",
-            first_reason.unwrap_or_default()
-        )))
+        Err(no_leader(first_reason))
     }
 
     fn leader_through(&self, url: &str) -> Step<Leader> {
         let view = self.connect(url)?.deadline(PROBE_TIMEOUT).cluster()?;
-        let electing = || {
-            let trouble = view.trouble.as_deref();
-            Unfinished::Waiting(trouble.unwrap_or("an election is in progress").into())
-        };
         let mut members = view.members.iter();
         let leader = members.find(|member| Some(member.node) == view.leader);
-        let leader = leader.ok_or_else(electing)?;
+        let leader = leader.ok_or_else(|| electing(&view))?;
         let client = self.connect(&super::with_scheme_of(url, &leader.http))?;
         let view = client.deadline(PROBE_TIMEOUT).cluster()?;
         if view.role != "leader" {
-            return Err(electing());
+            return Err(electing(&view));
         }
         Ok(Leader { client, view })
     }

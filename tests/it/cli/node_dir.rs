@@ -140,4 +140,7 @@ fn damage_in_the_log_of_a_node_is_found() {
     std::fs::write(&segment, bytes).unwrap();
     let found = test_dir.run(&["verify", "--data-dir", "n1"]).fails(5);
     assert!(found.text().starts_with("DAMAGED"), "{found:?}");
+    test_dir
+        .run(&["export", "--data-dir", "n1"])
+        .says(5, "n1/raft/");
 }

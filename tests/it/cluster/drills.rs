@@ -1,6 +1,9 @@
 //! Clones, replacements and fences, with real processes.
 
-use firn_testkit::process::{Node, ProcessOutput, TestDir, wait_until_all_ready};
+use std::path::Path;
+use std::process::Command;
+
+use firn_testkit::process::{Node, ProcessOutput, TestDir, child, wait_until_all_ready};
 use firn_testkit::wait::until;
 
 fn firn(test_dir: &TestDir, line: &str) -> ProcessOutput {
@@ -22,16 +25,20 @@ fn a_replacement_asks_again_at_its_start_and_fences_a_quorum_only_by_force() {
     let mut old = start(&test_dir, "old", &["--init-cluster"]);
     old.put("a", b"1");
     firn(&test_dir, &format!("backup b --server {}", old.http)).ok();
-    firn(&test_dir, "restore b clone").says(0, "a later restore may choose its data");
+    firn(&test_dir, "restore b clone").says(0, "this is a clone");
+    firn(&test_dir, "backup b --data-dir clone").says(2, "is a clone of store");
     firn(&test_dir, "verify --data-dir clone").ok();
     firn(&test_dir, "restore b refused --replace").says(4, "still has a quorum");
     old.stop();
     firn(&test_dir, "restore b unstated").says(0, "replaces the original");
     firn(&test_dir, "restore b new --replace").ok();
+    firn(&test_dir, "restore b successor").ok();
+    firn(&test_dir, "backup b --data-dir successor").ok();
     old.start();
     old.put("late", b"2");
     let unstated = start(&test_dir, "unstated", &["--init-cluster"]);
     assert_eq!(unstated.json("/v1/cluster")["predecessors"].get(0), None);
+    firn(&test_dir, &format!("backup b --server {}", unstated.http)).says(2, "is a clone of store");
     let mut new = Node::new(&test_dir, "new");
     new.flags(&["--init-cluster"]);
     assert!(new.start_refused().contains("fenced (original_serves)"));
@@ -117,6 +124,15 @@ fn a_standby_administers_with_its_own_secret_and_its_backups_have_the_time_of_it
             "{listed}"
         );
     }
+    standby.kill();
+    firn(&test_dir, "cluster recover --data-dir standby --yes").says(0, "If they are only cut off");
+    firn(&test_dir, "cluster clone --data-dir standby drill").ok();
+    let drill = start(
+        &test_dir,
+        "drill",
+        &[&common[..], &["--init-cluster"]].concat(),
+    );
+    assert_eq!(drill.saved_state()["predecessors"].get(0), None);
 }
 
 #[test]
@@ -155,7 +171,9 @@ fn a_lost_shard_is_restored_without_touching_a_live_key() {
     // As after an interruption.
     store("del cart:6").ok();
     first.put("cart:7", b"new");
-    store("shards restore 1 b --yes").ok();
+    store("shards restore 1 b --yes").says(4, "pass --resume");
+    store("get cart:6").fails(1);
+    store("shards restore 1 b --yes --resume").ok();
     assert_eq!(
         ["cart:1", "cart:6", "cart:7"].map(|key| first.get(key)),
         [b"new", b"old", b"new"]
@@ -250,7 +268,7 @@ fn restores_spare_what_has_survived_the_loss_of_a_shard() {
     run("restore b new --replace --allow-older").says(4, "still has a quorum");
     run("cluster state --data-dir new/shard-1").fails(3);
     for _ in 0..2 {
-        store(&format!("shards restore 1 b --yes --at {at}")).says(0, r#""m" to "w""#);
+        store(&format!("shards restore 1 b --yes --resume --at {at}")).says(0, r#""m" to "w""#);
         assert_eq!(first.get("n"), b"1");
         store("get x").fails(1);
         store("del n").ok();
@@ -274,6 +292,104 @@ fn a_new_shard_does_not_fence_the_node_that_adds_it() {
             first.saved_state()["shards"].get("1").map(drop)
         });
         assert!(first.saved_state()["fence"].is_null());
+    }
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn clusters_with_one_setting_have_ids_of_their_own() {
+    let test_dir = TestDir::new();
+    let setting = "--cluster-id=0123456789abcdef";
+    let [first, second] =
+        ["first", "second"].map(|name| start(&test_dir, name, &[setting, "--init-cluster"]));
+    let id = |node: &Node| node.json("/v1/cluster")["cluster"].clone();
+    assert_ne!(id(&first), id(&second));
+    let mut joiner = Node::new(&test_dir, "joiner");
+    joiner.flags(&[
+        setting,
+        "--join",
+        &format!("{},{}", first.http, second.http),
+    ]);
+    joiner.start();
+    joiner.wait_for_readyz_text("set cluster_id to one of those IDs");
+    joiner.flags(&[setting, "--join", &second.http]);
+    for _ in 0..2 {
+        joiner.kill();
+        joiner.start();
+        joiner.wait_until_ready();
+        assert_eq!(id(&joiner), id(&second));
+    }
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn a_snapshot_of_the_only_voter_does_not_stop_the_voters_of_today() {
+    let test_dir = TestDir::new();
+    let mut first = start(&test_dir, "first", &["--init-cluster"]);
+    let others = ["second", "third"]
+        .map(|name| start(&test_dir, name, &["--standby", "--join", &first.http]));
+    first.stop();
+    let snapshot = test_dir.path("snapshot");
+    child::succeed(Command::new("cp").arg("-R").arg(&first.dir).arg(&snapshot));
+    first.start();
+    for other in &others {
+        let line = format!("cluster promote {0} --server {0}", other.http);
+        until(&line, || (firn(&test_dir, &line).code == 0).then_some(()));
+    }
+    first.put("a", b"1");
+    let applied = first.json("/v1/cluster")["applied_index"].as_u64();
+    until("nobody has seen the first node further", || {
+        (others[0].saved_state()["members"]["1"]["index"].as_u64() >= applied).then_some(())
+    });
+    first.kill();
+    std::fs::remove_dir_all(&first.dir).unwrap();
+    std::fs::rename(snapshot, &first.dir).unwrap();
+    for _ in 0..2 {
+        assert!(first.start_refused().contains("fenced (copy)"));
+        firn(&test_dir, "cluster resume --data-dir first").ok();
+    }
+    others[0].put("b", b"2");
+    assert_eq!(others[1].get("a"), b"1");
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn a_node_without_a_sound_home_rejoins_and_keeps_its_files() {
+    let test_dir = TestDir::new();
+    let run = |line: &str| firn(&test_dir, line);
+    let other = start(&test_dir, "other", &["--init-cluster"]);
+    run("put a 1 --data-dir adopted").ok();
+    for (name, is_missing) in [("plain", true), ("adopted", false)] {
+        let mut node = start(&test_dir, name, &["--init-cluster"]);
+        node.put("a", b"1");
+        let home = node.dir.join("HOME");
+        std::fs::write(&home, "damaged").unwrap();
+        if is_missing {
+            std::fs::remove_file(home).unwrap();
+        }
+        let rejoin = format!("cluster rejoin --data-dir {name} --yes");
+        run(&rejoin).says(4, "in use");
+        node.kill();
+        let kept = run(&rejoin).fails(0);
+        assert!(Path::new(kept.text().trim()).join("raft").exists());
+        node.flags(&["--standby", "--join", &other.http]);
+        node.start();
+        node.wait_until_ready();
+    }
+}
+
+#[test]
+fn only_a_stopped_node_forgets_the_lag_of_its_time() {
+    let test_dir = TestDir::new();
+    let mut node = start(&test_dir, "node", &["--init-cluster"]);
+    firn(&test_dir, "cluster reset-time --data-dir .").says(4, "not the data directory");
+    firn(&test_dir, "cluster reset-time --data-dir node").says(4, "in use");
+    node.kill();
+    let lag = node.dir.join("LAG");
+    std::fs::write(&lag, "FIRN-LAG").unwrap();
+    for _ in 0..2 {
+        firn(&test_dir, "cluster reset-time --data-dir node").ok();
+        assert!(!lag.exists());
     }
 }
 

@@ -139,9 +139,8 @@ fn a_leader_that_has_never_known_the_node_does_not_make_it_delete_its_data() {
     let test_dir = TestDir::new();
     let mut nodes: Vec<Node> = ["a", "b"].map(|name| Node::new(&test_dir, name)).into();
     let first = nodes[0].http.clone();
-    let id = ["--cluster-id", "0123456789abcdef"];
-    nodes[0].flags(&[&id[..], &["--init-cluster"]].concat());
-    nodes[1].flags(&[&id[..], &["--join", &first, "--cluster-rejoin"]].concat());
+    nodes[0].flags(&["--init-cluster"]);
+    nodes[1].flags(&["--join", &first, "--cluster-rejoin"]);
     for node in &mut nodes {
         node.start();
     }
@@ -149,14 +148,26 @@ fn a_leader_that_has_never_known_the_node_does_not_make_it_delete_its_data() {
     nodes[0].put("a", b"kept");
     let old = id_of(&nodes[1]);
     nodes[1].kill();
-    // Nothing tells the first node from a new one, so it starts an empty cluster with the same ID.
+    // Release 0.1.2 gives an empty cluster the ID in `cluster_id`.
+    let path = nodes[0].dir.join("CLUSTER");
+    let identity = std::fs::read(&path).unwrap();
     nodes[0].lose_volume();
+    nodes[0].start();
+    nodes[0].wait_until_ready();
+    nodes[0].stop();
+    std::fs::write(path, identity).unwrap();
     nodes[0].start();
     nodes[0].wait_until_ready();
 
     nodes[1].start();
     assert_eq!(id_of(&nodes[1]), old, "{}", nodes[1].log_text());
     assert!(!nodes[1].log_text().contains("deleting its data"));
+}
+
+fn erasing_note(first: &Node) -> String {
+    let view = first.json("/v1/cluster");
+    let cluster = view["cluster"].as_str().unwrap();
+    format!("this directory was node 1 of the cluster {cluster}, which has removed it")
 }
 
 #[test]
@@ -167,9 +178,10 @@ fn the_deletion_of_an_adopted_database_keeps_a_foreign_table() {
     server.put("k", b"v");
     server.stop();
     let mut node = Node::new(&test_dir, "n1");
-    node.flags(&["--init-cluster", "--cluster-id", "0123456789abcdef"]);
+    node.flags(&["--init-cluster"]);
     node.start();
     node.wait_until_ready();
+    let note = erasing_note(&node);
     node.stop();
     let dir = node.dir.clone();
     let tables = || {
@@ -180,8 +192,7 @@ fn the_deletion_of_an_adopted_database_keeps_a_foreign_table() {
     assert!(!tables().is_empty());
     let foreign = dir.join("000999.sst");
     std::fs::write(&foreign, "a table of another program").unwrap();
-    let note = "this directory was node 1 of the cluster 0123456789abcdef, which has removed it";
-    begin_erasing(&node, note);
+    begin_erasing(&node, &note);
 
     node.start_refused();
     assert_eq!(tables(), [foreign]);
@@ -191,9 +202,10 @@ fn the_deletion_of_an_adopted_database_keeps_a_foreign_table() {
 fn a_deletion_keeps_foreign_files_whatever_their_names() {
     let test_dir = TestDir::new();
     let mut node = Node::new(&test_dir, "n1");
-    node.flags(&["--init-cluster", "--cluster-id", "0123456789abcdef"]);
+    node.flags(&["--init-cluster"]);
     node.start();
     node.wait_until_ready();
+    let note = erasing_note(&node);
     node.kill();
     let incoming = node.dir.join("incoming");
     std::fs::create_dir_all(&incoming).unwrap();
@@ -208,8 +220,7 @@ fn a_deletion_keeps_foreign_files_whatever_their_names() {
     for name in foreign {
         std::fs::write(node.dir.join(name), "mine").unwrap();
     }
-    let note = "this directory was node 1 of the cluster 0123456789abcdef, which has removed it";
-    begin_erasing(&node, note);
+    begin_erasing(&node, &note);
 
     let log = node.start_refused();
     assert!(log.contains("empty directory"), "{log}");

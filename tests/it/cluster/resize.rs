@@ -1,6 +1,7 @@
 //! `firn cluster` names members by address, and resizes a store on numbered hosts.
 
 use firn_testkit::address::free_address;
+use firn_testkit::http::Connection;
 use firn_testkit::process::{
     Node, ProcessOutput, TestDir, start_three_nodes, wait_until_all_ready,
 };
@@ -33,12 +34,16 @@ impl Hosts {
     }
 
     fn start(&self, test_dir: &TestDir, shard: usize, number: usize) -> Node {
+        self.start_with(test_dir, shard, number, &[])
+    }
+
+    fn start_with(&self, test_dir: &TestDir, shard: usize, number: usize, flags: &[&str]) -> Node {
         let mut node = Node::new(test_dir, &format!("{shard}-{number}"));
         node.http = self.address(shard, number);
         if number == 0 {
-            node.flags(&["--init-cluster"]);
+            node.flags(&[flags, &["--init-cluster"]].concat());
         } else {
-            node.flags(&["--join", &self.address(shard, 0)]);
+            node.flags(&[flags, &["--join", &self.address(shard, 0)]].concat());
         }
         node.start();
         node
@@ -151,12 +156,16 @@ fn resize_removes_members_only_while_the_others_are_live() {
     wait_until_all_ready(&nodes, 5);
     nodes[0].put("key", b"value");
 
+    let second = nodes[1].json("/v1/cluster")["node"].clone();
     nodes[1].kill();
     let transfer = format!("cluster transfer {0} --server {0}", nodes[3].http);
     until("the last host leads, and has missed the second", || {
         run(&test_dir, &transfer);
         let leads = nodes[3].json("/v1/cluster")["role"] == "leader";
-        (leads && nodes[3].json("/v1/status")["cluster"]["state"] == "degraded").then_some(())
+        // The transfer alone may make the cluster degraded for a moment.
+        let status = nodes[3].json("/v1/status");
+        let mut members = status["cluster"]["members"].as_array()?.iter();
+        (leads && members.any(|it| it["node"] == second && it["state"] != "live")).then_some(())
     });
     until("the command names the node that is down", || {
         let output = hosts
@@ -235,4 +244,57 @@ fn resize_fails_for_a_surplus_shard_that_has_a_node_elsewhere() {
 
     let output = hosts.resize(&test_dir, "--nodes 1 --shards 1 --shrink-only");
     assert_says(output, 4, "nodes outside of that group");
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn the_secret_of_one_node_resizes_and_checks_all_shards() {
+    let test_dir = TestDir::new();
+    let hosts = Hosts::new();
+    let token = test_dir.path("token");
+    let secret = "a-token-of-16-bytes-or-more";
+    std::fs::write(&token, secret).unwrap();
+    let flags = [
+        "--access-control",
+        "--join-token-file",
+        token.to_str().unwrap(),
+    ];
+    let nodes = [(0, 0), (0, 1), (1, 0), (1, 1)]
+        .map(|(shard, node)| hosts.start_with(&test_dir, shard, node, &flags));
+    for node in &nodes {
+        node.wait_until_ready();
+    }
+    let login = |node: &str| format!("--user admin --password-file {node}/admin-secret");
+    let resize =
+        |flags: &str, node| hosts.resize(&test_dir, &format!("--shards 2 {flags} {}", login(node)));
+    // A cluster that is no shard yet must not pass for the store.
+    resize("--nodes 1 --timeout 1ms", "1-0").fails(3);
+    resize("--nodes 2", "0-1").says(0, "as shard 1");
+
+    let cluster = |line: &str| {
+        run(
+            &test_dir,
+            &format!("cluster {line} --server {} {}", nodes[3].http, login("1-1")),
+        )
+    };
+    let checked = cluster("check").fails(0);
+    assert_eq!(checked.text().matches(": equal").count(), 2, "{checked:?}");
+    let get = |target: &str, secret: &str| {
+        let mut connection = Connection::open(&nodes[0].http).unwrap();
+        let header = format!("authorization: Bearer {}\r\n", secret.trim());
+        connection
+            .request_with("GET", target, &header, b"")
+            .unwrap()
+            .status
+    };
+    assert_eq!(get("/v1/cluster", secret), 200);
+    assert_eq!(get("/v1/cluster?shard=1", secret), 403);
+    assert_eq!(get("/v1/cluster?shard=x", secret), 400);
+
+    let shrunk = resize("--nodes 1", "1-0").fails(0);
+    assert_eq!(
+        shrunk.stderr.matches("removed node").count(),
+        2,
+        "{shrunk:?}"
+    );
 }

@@ -226,7 +226,23 @@ impl Node<'_> {
                 shard.shard.unwrap_or_default()
             ));
         }
+        let is_sole_voter = self.voters.iter().eq([&self.id]);
+        if is_sole_voter
+            && self.state.behind.is_some()
+            && let Some(voter) = self.reported_voters().find(|id| *id != self.id)
+        {
+            return Some(format!(
+                "this is an older copy of node {}, from when it was the only voter, but node {voter} is one by now",
+                self.id
+            ));
+        }
         shard.rival.clone()
+    }
+
+    /// The voters according to the other member with the best log.
+    fn reported_voters(&self) -> impl Iterator<Item = NodeId> {
+        let best = self.evidence.answers.values().max_by_key(|it| it.last);
+        best.into_iter().flat_map(|it| &it.voters).copied()
     }
 
     /// How a node knows that it has bootstrapped a cluster while the members of an existing one were down.
@@ -353,6 +369,11 @@ impl Node<'_> {
         }
         if self.state.behind.is_some() {
             let mut others = self.voters.clone();
+            // It has no address of a voter that has joined since.
+            others.extend(
+                self.reported_voters()
+                    .filter(|id| evidence.membership.nodes.contains_key(id)),
+            );
             others.remove(&self.id);
             return voting_when_behind(evidence.last, &others, &evidence.answers);
         }

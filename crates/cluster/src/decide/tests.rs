@@ -2,6 +2,7 @@ use firn_replica::{Member, Membership};
 
 use super::*;
 use crate::evidence::Caller;
+use crate::progress::Progress;
 use crate::replacement::{Answer, Answers, Outcome, Replacement, Roster};
 
 const OWN: ClusterId = ClusterId(7);
@@ -166,15 +167,47 @@ fn the_intent_and_the_answers_decide_what_a_copy_becomes() {
             (&ready, with_quorum),
         ] {
             let mut state = State::default();
-            let outcome = state.settle(record(intent, position, &[1, 2, 3]), answers, None);
+            let record = record(intent, position, &[1, 2, 3]);
+            let outcome = record.outcome(answers, None);
+            state.settle(record, &outcome);
             assert_eq!(outcome == Outcome::Replace, expected == "replace");
             assert_eq!(state.refusal().is_some(), expected == "refuse");
             assert_eq!(state.predecessors.is_empty(), expected == "clone");
         }
     }
-    let unknown = record(Intent::Unstated, None, &[]);
-    assert!(matches!(
-        unknown.outcome(&Answers::new()),
-        Outcome::Clone(_)
-    ));
+    let unclear = record(Intent::Unstated, None, &[]).outcome(&Answers::new(), None);
+    assert!(matches!(unclear, Outcome::Unclear(_)));
+    let renamed =
+        |answers| record(Intent::Unstated, None, &[1, 2, 3]).outcome(answers, Some(ClusterId(8)));
+    assert!(matches!(renamed(&minority), Outcome::Unclear(_)));
+    let shards = vec![Outcome::Replace, unclear, renamed(&majority)];
+    assert!(matches!(Outcome::of_store(shards), Some(Outcome::Clone(_))));
+}
+
+#[test]
+fn an_older_copy_does_not_outvote_the_learners_that_have_been_promoted_since() {
+    let decision = |own_voters: &[NodeId], present_voters: &[NodeId]| {
+        let mut old = membership(&[1, 2, 3]);
+        old.voters = membership(own_voters).voters;
+        let mut evidence = Evidence {
+            resumed_at: Some(5),
+            last: Some((1, 5)),
+            ..Evidence::default()
+        };
+        evidence.set_membership(1, old);
+        let answer = |index, voters: &[NodeId]| Progress {
+            last: Some((1, index)),
+            seen: [(1, index)].into(),
+            voters: voters.iter().copied().collect(),
+            ..Progress::default()
+        };
+        evidence.add_answers([(2, answer(5, own_voters)), (3, answer(9, present_voters))].into());
+        decide(&State::default(), &SETTINGS, &evidence)
+    };
+    assert_eq!(name(&decision(&[1], &[1, 3, 4])), "copy");
+    assert_eq!(decision(&[1], &[1]).voting, Voting::ALL);
+    assert_eq!(
+        decision(&[1, 2], &[1, 2, 3, 4, 5]).voting,
+        Voting::Only([3].into())
+    );
 }

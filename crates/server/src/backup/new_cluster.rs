@@ -219,10 +219,9 @@ impl NewCluster {
         };
         for (dir, point) in restored.databases() {
             let outcome = settle_restore(env, &[dir], config, intent);
-            if let Some(Outcome::Clone(cause)) =
-                outcome.map_err(|error| Error::Usage(error.to_string()))?
-            {
-                tracing::info!("this cluster is a clone, and replaces none, because {cause}");
+            let outcome = outcome.map_err(|error| Error::Usage(error.to_string()))?;
+            if let Some(warning) = outcome.as_ref().and_then(Outcome::warning) {
+                tracing::warn!("{warning}");
             }
             for warning in point.warnings.iter().chain(&point.skipped) {
                 tracing::warn!("{warning}");

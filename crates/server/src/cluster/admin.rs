@@ -1,16 +1,19 @@
-//! Lets any node take the requests that only the leader can carry out.
+//! Lets any node take the requests that only a leader can carry out, also that of another shard.
 //!
 //! The node that gets a request checks its credentials, which may be valid only there. It passes the request on over
 //! the peer protocol. A leader of an earlier release refuses that, and the client then gets the leader's address.
+//! The answer to a request that succeeds is JSON.
 
 use std::sync::{Arc, Weak};
 
 use firn_api::code::Code;
+use firn_replica::shard::ShardId;
+use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire::Wire;
 use firn_replica::{NodeId, wire_enum};
 use firn_service::Core;
-use firn_service::error::Result;
+use firn_service::error::{Error, Result};
 use firn_service::standing::Action;
 
 use crate::cluster::Cluster;
@@ -24,6 +27,8 @@ pub(crate) enum AdminCall {
     Transfer { to: Option<NodeId> },
     Upgrade,
     Check,
+    Describe,
+    Health,
 }
 wire_enum!(AdminCall {
     1 => Promote { node },
@@ -32,6 +37,8 @@ wire_enum!(AdminCall {
     4 => Transfer { to },
     5 => Upgrade {},
     6 => Check {},
+    7 => Describe {},
+    8 => Health {},
 });
 
 fn encode(value: &impl Wire) -> Vec<u8> {
@@ -40,14 +47,57 @@ fn encode(value: &impl Wire) -> Vec<u8> {
     message
 }
 
+fn to_json(view: &impl serde::Serialize) -> String {
+    // Serializing a plain struct cannot fail.
+    serde_json::to_string(view).unwrap_or_default()
+}
+
+fn decode(answer: &[u8]) -> Option<Result<String>> {
+    Wire::from_bytes(answer.strip_prefix(&[Core::ADMIN_CALL])?)
+}
+
+async fn ask_other_shard(core: &Core, shard: ShardId, call: AdminCall) -> Result<String> {
+    core.shards().members.permit(Action::Serve)?;
+    let is_read = matches!(call, AdminCall::Describe | AdminCall::Health);
+    let answer = core
+        .administer_shard(shard, call.to_bytes().into(), is_read)
+        .await?;
+    let unknown = || {
+        Err(Error::new(
+            Code::Unsupported,
+            "its leader does not know this request",
+        ))
+    };
+    decode(&answer)
+        .unwrap_or_else(unknown)
+        .map_err(|mut error| {
+            // The client would repeat the request at the leader of this node's shard.
+            if error.code == Code::NotLeader {
+                error.code = Code::NoLeader;
+            }
+            error.detail = format!("shard {shard}: {}", error.detail);
+            error
+        })
+}
+
 impl Cluster {
-    /// Has the leader carry out a request. Returns the node that it concerns, the format version or the check's ID.
+    /// Has the leader of `shard`, or else of this cluster, carry out a request. A cluster without shards counts as
+    /// shard 0. Returns the node that it concerns, the format version, the check's ID or the view, as JSON.
     pub(crate) fn administer<'a>(
         &'a self,
         core: &'a Core,
+        shard: Option<ShardId>,
         call: AdminCall,
-    ) -> BoxFuture<'a, Result<u64>> {
+    ) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move {
+            let own = core
+                .shards()
+                .members
+                .shard_identity()
+                .map_or(CATALOG_SHARD, |it| it.shard);
+            if let Some(other) = shard.filter(|shard| *shard != own) {
+                return ask_other_shard(core, other, call).await;
+            }
             let not_leader = match self.carry_out(core, call).await {
                 // A fenced node may know users that the store has dropped.
                 Err(error) if error.code == Code::NotLeader && self.exclusion().is_none() => error,
@@ -58,26 +108,29 @@ impl Cluster {
                 .forward(encode(&call).into(), true)
                 .await?
                 .unwrap_or_default();
-            let result = answer.strip_prefix(&[Core::ADMIN_CALL]);
-            result.and_then(Wire::from_bytes).unwrap_or(Err(not_leader))
+            decode(&answer).unwrap_or(Err(not_leader))
         })
     }
 
-    fn carry_out<'a>(&'a self, core: &'a Core, call: AdminCall) -> BoxFuture<'a, Result<u64>> {
+    fn carry_out<'a>(&'a self, core: &'a Core, call: AdminCall) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move {
             let action = match call {
                 AdminCall::Upgrade | AdminCall::Check => Action::Serve,
                 _ => Action::Administer,
             };
             core.shards().members.permit(action)?;
-            match call {
+            self.require_leader()?;
+            let number = match call {
                 AdminCall::Promote { node } => self.promote(node).await.map(|()| node),
                 AdminCall::Demote { node } => self.demote(node).await.map(|()| node),
                 AdminCall::Remove { node, force } => self.remove(node, force).await.map(|()| node),
                 AdminCall::Transfer { to } => self.transfer(to).await,
                 AdminCall::Upgrade => self.upgrade_store(core).await.map(u64::from),
                 AdminCall::Check => self.start_replica_check(),
-            }
+                AdminCall::Describe => return Ok(to_json(&self.description())),
+                AdminCall::Health => return Ok(to_json(&self.health())),
+            };
+            Ok(number?.to_string())
         })
     }
 
@@ -110,8 +163,11 @@ mod tests {
             AdminCall::Transfer { to: None },
             AdminCall::Upgrade,
             AdminCall::Check,
+            AdminCall::Describe,
+            AdminCall::Health,
         ];
-        let golden = b"\xf6\x01\x09\xf6\x02\x09\xf6\x03\x09\x01\xf6\x04\x00\xf6\x05\xf6\x06";
+        let golden =
+            b"\xf6\x01\x09\xf6\x02\x09\xf6\x03\x09\x01\xf6\x04\x00\xf6\x05\xf6\x06\xf6\x07\xf6\x08";
         assert_eq!(calls.map(|call| encode(&call)).concat(), golden);
     }
 }

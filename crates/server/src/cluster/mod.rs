@@ -55,9 +55,8 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::http::{ClusterReply, MemberReply};
 use firn_api::status::{ClusterHealth, ClusterState, MemberState};
-use firn_backup::records;
 use firn_cluster::{Identity, Settings, StateFile, Verdict, Wait};
-use firn_engine::{Db, Options};
+use firn_engine::Options;
 use firn_io::Env;
 use firn_io::clock::Clock;
 use firn_io::exec::ThreadPool;
@@ -162,12 +161,9 @@ pub fn bootstrap(
 ) -> std::result::Result<Identity, firn_replica::Error> {
     let failed = firn_replica::Error::Failed;
     let stored = Identity::read(env, dir).map_err(failed)?;
-    let identity = stored.unwrap_or_else(|| {
-        let is_copy = cluster.is_some() && is_copy_of_cluster(env, dir, options);
-        Identity {
-            cluster: ClusterId::of_new_cluster(cluster, is_copy, ClusterId::random(env)),
-            node: FIRST_NODE,
-        }
+    let identity = stored.unwrap_or_else(|| Identity {
+        cluster: ClusterId::of_new_cluster(cluster, ClusterId::random(env)),
+        node: FIRST_NODE,
     });
     // After a crash between adopting and writing the identity, the next call completes the bootstrap.
     firn_replica::adopt::adopt(env, dir, identity.node, member.clone(), options)?;
@@ -175,22 +171,6 @@ pub fn bootstrap(
         identity.write(env, dir).map_err(failed)?;
     }
     Ok(identity)
-}
-
-/// Whether `dir` may hold a restore or a checkpoint of another cluster. Blocks.
-fn is_copy_of_cluster(env: &Env, dir: &Path, options: &Options) -> bool {
-    if !firn_replica::adopt::is_adoptable(env, dir).unwrap_or(true) {
-        return false;
-    }
-    let options = Options {
-        read_only: true,
-        ..options.clone()
-    };
-    let Ok(db) = Db::open_with(env.clone(), dir, options) else {
-        return true;
-    };
-    let is_copy = !matches!(records::original_cluster(&db), Ok(None));
-    db.close().is_err() || is_copy
 }
 
 /// Who a node is when it starts.

@@ -155,8 +155,8 @@ settings! {
         "Node ID that a new node requests. It must never have been used. 0 lets the cluster assign one."
         node_id count;
     "cluster_id" "FIRN_CLUSTER_ID" "--cluster-id" "ID" ""
-        "Cluster ID (16 hexadecimal digits) for a new cluster. A data directory of another cluster is rejected. A \
-         cluster that starts from another one's data gets an ID of its own, which this setting accepts."
+        "16 hexadecimal digits. The node belongs only to the cluster with this ID, or to one that was bootstrapped \
+         with this value. Each new cluster gets an ID of its own."
         cluster_id cluster_name;
     "advertise_peer" "FIRN_ADVERTISE_PEER" "--advertise-peer" "ADDR" ""
         "Peer address to advertise. Default: peer_addr."

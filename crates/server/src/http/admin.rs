@@ -11,7 +11,9 @@ use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
 
+use crate::cluster::AdminCall;
 use crate::http::body::{ReplyBody, Upload, receive};
+use crate::http::cluster::{ask_leader, named_shard};
 use crate::http::query::Params;
 use crate::http::write_headers::refuse_conditions;
 use crate::http::{Reply, RequestHandler, empty, json};
@@ -181,9 +183,11 @@ pub(crate) async fn history(frontend: &RequestHandler, query: Option<&str>) -> R
 
 /// `GET /v1/status`.
 pub(crate) async fn status(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
-    Params::parse(query, &[])?;
     let mut status = StatusReply::default();
-    status.cluster = frontend.cluster.as_ref().map(|cluster| cluster.health());
+    status.cluster = match named_shard(frontend, query)? {
+        None => frontend.cluster.as_ref().map(|cluster| cluster.health()),
+        shard => Some(ask_leader(frontend, shard, AdminCall::Health).await?),
+    };
     if let Some(cluster) = &mut status.cluster
         && frontend.service.store().is_sharded()
     {

@@ -4,10 +4,13 @@ use firn_api::http::{
     ClaimBody, ClaimReply, FORMAT_VERSION_HEADER, JoinBody, JoinReply, NodeBody, UpgradeReply,
 };
 use firn_api::status::CheckProgress;
+use firn_replica::shard::ShardId;
 use firn_replica::{Member, formats};
+use firn_service::access::Right;
 use firn_service::error::{Error, Result};
 use http::StatusCode;
 use http::request::Parts;
+use serde::de::DeserializeOwned;
 
 use crate::cluster::headers::GREETING_HEADER;
 use crate::cluster::{AdminCall, Cluster, settings};
@@ -25,10 +28,44 @@ fn cluster(frontend: &RequestHandler) -> Result<&Cluster> {
     })
 }
 
+/// The parameter `shard`, which is the only one in `query`.
+pub(super) fn named_shard(
+    frontend: &RequestHandler,
+    query: Option<&str>,
+) -> Result<Option<ShardId>> {
+    let shard = Params::parse(query, &["shard"])?.parsed("shard", |text| {
+        text.parse()
+            .map_err(|_| format!("{text:?} is not the number of a shard"))
+    })?;
+    if shard.is_some() {
+        frontend.service.caller().require_global(Right::Admin)?;
+    }
+    Ok(shard)
+}
+
+/// The answer of the leader of `shard`, or else of this node's cluster.
+pub(super) async fn ask_leader<T: DeserializeOwned>(
+    frontend: &RequestHandler,
+    shard: Option<ShardId>,
+    call: AdminCall,
+) -> Result<T> {
+    let answer = cluster(frontend)?
+        .administer(&frontend.core, shard, call)
+        .await?;
+    serde_json::from_slice(answer.as_bytes()).map_err(|error| {
+        Error::new(
+            Code::OutcomeUnknown,
+            format!("cannot read the leader's answer: {error}"),
+        )
+    })
+}
+
 /// `GET /v1/cluster`.
-pub(crate) fn describe(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
-    Params::parse(query, &[])?;
-    let description = cluster(frontend)?.description();
+pub(crate) async fn describe(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
+    let description = match named_shard(frontend, query)? {
+        None => cluster(frontend)?.description(),
+        shard => ask_leader(frontend, shard, AdminCall::Describe).await?,
+    };
     Ok(json(StatusCode::OK, &description))
 }
 
@@ -82,19 +119,15 @@ pub(crate) async fn admit(
 /// `POST /v1/cluster/upgrade`.
 pub(crate) async fn upgrade(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     Params::parse(query, &[])?;
-    let level = cluster(frontend)?
-        .administer(&frontend.core, AdminCall::Upgrade)
-        .await? as u16;
+    let level = ask_leader(frontend, None, AdminCall::Upgrade).await?;
     Ok(json(StatusCode::OK, &UpgradeReply { level }))
 }
 
 /// `POST /v1/cluster/check`.
 pub(crate) async fn check(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
-    Params::parse(query, &[])?;
+    let shard = named_shard(frontend, query)?;
     let mut progress = CheckProgress::default();
-    progress.id = cluster(frontend)?
-        .administer(&frontend.core, AdminCall::Check)
-        .await?;
+    progress.id = ask_leader(frontend, shard, AdminCall::Check).await?;
     Ok(json(StatusCode::ACCEPTED, &progress))
 }
 
@@ -105,8 +138,8 @@ pub(crate) async fn change(
     query: Option<&str>,
     body: &mut Upload,
 ) -> Result<Reply> {
-    Params::parse(query, &[])?;
-    let cluster = cluster(frontend)?;
+    let shard = named_shard(frontend, query)?;
+    cluster(frontend)?;
     let (request, _reservation): (NodeBody, _) =
         frontend.json_body(body, |_, request| Ok(request)).await?;
     if request.force && !matches!(target, Target::Remove) {
@@ -114,7 +147,7 @@ pub(crate) async fn change(
     }
     if matches!(target, Target::Transfer) {
         let call = AdminCall::Transfer { to: request.node };
-        let node = Some(cluster.administer(&frontend.core, call).await?);
+        let node = Some(ask_leader(frontend, shard, call).await?);
         let force = false;
         return Ok(json(StatusCode::OK, &NodeBody { node, force }));
     }
@@ -129,6 +162,6 @@ pub(crate) async fn change(
             force: request.force,
         },
     };
-    cluster.administer(&frontend.core, call).await?;
+    ask_leader::<u64>(frontend, shard, call).await?;
     Ok(empty(StatusCode::NO_CONTENT))
 }

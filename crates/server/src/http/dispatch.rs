@@ -267,7 +267,7 @@ impl RequestHandler {
             Target::Status => admin::status(self, query).await,
             Target::Console { file } => console::answer(file),
             Target::ConsolePermissions => permissions::answer(self).await,
-            Target::Cluster => cluster::describe(self, query),
+            Target::Cluster => cluster::describe(self, query).await,
             Target::Claim => cluster::claim(self, query, body).await,
             Target::Members => cluster::admit(self, parts, body).await,
             Target::Upgrade => cluster::upgrade(self, query).await,

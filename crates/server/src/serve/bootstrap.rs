@@ -18,7 +18,7 @@
 //! The nodes in `join` may not be all members: a seed lists only itself, and a name may resolve to some of its nodes.
 //! So a node also listens for a while before it bootstraps. **A node that has heard of a cluster neither bootstraps nor
 //! yields,** also after a restart, because the cluster may stop calling. A reply of a member counts, and so does a
-//! member's call. With `cluster_id`, only that cluster counts.
+//! member's call. With `cluster_id`, only the clusters that it accepts count.
 //!
 //! Older builds without claims send a join request instead. They read a rejection as "not a member" and may then
 //! bootstrap, so a join request also invalidates the round.
@@ -137,7 +137,7 @@ pub(crate) struct Round {
 pub struct Bootstrap {
     /// This node's claim, if it may bootstrap a cluster.
     claim: Option<u64>,
-    /// The only cluster that this node may belong to.
+    /// The setting, which must accept the cluster of this node.
     cluster_id: Option<ClusterId>,
     /// How long this node listens for members before it bootstraps.
     quiet_time: Duration,
@@ -205,7 +205,7 @@ impl Bootstrap {
         self.claim
     }
 
-    /// Returns the only cluster that this node may belong to.
+    /// Returns the setting `cluster_id`.
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id
     }
@@ -245,7 +245,8 @@ impl Bootstrap {
         if call.node == REPLACED_NODE || self.state.lock().replaced == Some(call.cluster) {
             return;
         }
-        if caller.shard.is_none() && caller.node != FORMER_SEED {
+        let is_accepted = self.cluster_id.is_none_or(|own| own.accepts(call.cluster));
+        if is_accepted && caller.shard.is_none() && caller.node != FORMER_SEED {
             let callers = &mut self.state.lock().callers;
             callers.retain(|_, called_at| called_at.elapsed() < CALL_VALIDITY);
             callers.insert(caller.cluster, Instant::now());

@@ -264,7 +264,7 @@ impl Survey {
         let describe =
             |found: &Found| format!("{} belongs to the cluster {}", found.address, found.cluster);
         if let Some(wanted) = wanted {
-            // The setting also accepts the clones of its cluster, but only where that is not found.
+            // A cluster with exactly that ID goes before those that were founded with the setting.
             let is_found = self.members.iter().any(|found| found.cluster == wanted);
             let is_wanted = |found: &Found| {
                 found.cluster == wanted || !is_found && wanted.accepts(found.cluster)
@@ -296,7 +296,7 @@ impl Survey {
                     .map(|found| describe(&found))
                     .collect();
                 self.failures.push(format!(
-                    "{}: correct join, or set cluster_id",
+                    "{}: correct join, or set cluster_id to one of those IDs",
                     all.join(", but ")
                 ));
             }

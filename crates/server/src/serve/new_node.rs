@@ -27,7 +27,7 @@ use firn_replica::tasks;
 use tokio::time::sleep;
 
 use crate::backup::new_cluster::NewCluster;
-use crate::cluster::{self, FIRST_NODE};
+use crate::cluster::{self, FIRST_NODE, stopped};
 use crate::config::{Config, ConfigError};
 use crate::serve::bootstrap::Bootstrap;
 use crate::serve::error::{ServeError, misconfigured};
@@ -136,11 +136,13 @@ pub(super) async fn found_cluster(
     member: &Member,
 ) -> Result<Identity, ServeError> {
     let env = env.clone();
-    let dir = config.data_dir.clone();
+    let config = config.clone();
     let engine = engine.clone();
-    let cluster_id = config.cluster_id;
     let member = member.clone();
-    let found = move || cluster::bootstrap(&env, &dir, cluster_id, &member, &engine);
+    let found = move || {
+        stopped::settle_before_bootstrap(&env, &config)?;
+        cluster::bootstrap(&env, &config.data_dir, config.cluster_id, &member, &engine)
+    };
     Ok(tasks::spawn_blocking(found)
         .await
         .map_err(io::Error::other)??)

@@ -4,7 +4,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use firn_cluster::replacement::Outcome;
 use firn_cluster::{Identity, Settings, StateFile};
 use firn_engine::formats::PAGED;
 use firn_engine::{Compression, Db, Options};
@@ -292,23 +291,28 @@ async fn finish_erasing(env: &Env, config: &Config) -> Result<(), ServeError> {
     erased.map_err(|detail| misconfigured("data_dir", detail))
 }
 
-/// Reads the node's state. A replacement that has not run yet asks its original again, now with the node's credentials.
-async fn open_state(env: &Env, config: &Config, identity: Identity) -> Result<StateFile, String> {
+/// Reads the node's state. A replacement that has not run yet asks its original again, unless it has just done so.
+async fn open_state(
+    env: &Env,
+    config: &Config,
+    identity: Identity,
+    is_new: bool,
+) -> Result<StateFile, String> {
     let mut file = StateFile::open(&env.fs, &config.data_dir, Some(identity))?;
-    if let Some(replacement) = file.state().pending_replacement().cloned() {
-        let answers = original::ask(env, config, &replacement).await?;
-        file.update(&mut |state| {
-            if let Outcome::Clone(cause) =
-                state.settle(replacement.clone(), &answers, config.cluster_id)
-            {
-                tracing::warn!("this cluster is a clone, and replaces none, because {cause}");
-            }
-        })?;
+    if !is_new && let Some(replacement) = file.state().pending_replacement() {
+        let answers = original::ask(env, config, replacement).await?;
+        file.update(&mut |state| state.check_original(&answers))?;
     }
-    match file.state().refusal() {
-        Some(fence) => Err(fence.to_string()),
-        None => Ok(file),
+    if let Some(fence) = file.state().refusal() {
+        return Err(fence.to_string());
     }
+    if let Some(replacement) = file.state().pending_replacement() {
+        tracing::warn!(
+            "this cluster replaces the cluster {}, and stops its nodes on contact, even if they were only cut off",
+            replacement.cluster
+        );
+    }
+    Ok(file)
 }
 
 async fn identify_and_start(
@@ -332,7 +336,7 @@ async fn identify_and_start(
         Some(network_builder),
     );
     let identity = Box::pin(identified).await?;
-    let file = open_state(env, config, identity).await;
+    let file = open_state(env, config, identity, is_new).await;
     let file = file.map_err(|detail| misconfigured("data_dir", detail))?;
     let is_first = identity.node == cluster::FIRST_NODE;
     let network = network_builder.connect(env, identity, dir);

@@ -3,6 +3,8 @@
 //! For anything else, callers name the component: `core.store().limits()`. A component that checks permissions takes
 //! the caller as an argument.
 
+mod members;
+
 use std::fmt;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,6 +38,7 @@ use crate::compactions::Compactions;
 use crate::namespaces::Namespaces;
 use crate::range_scan::RangeReader;
 use crate::range_scan::snapshots::SnapshotCall;
+use crate::service::members::MembersCall;
 use crate::temp_checkpoints::TempCheckpoints;
 
 /// The service without a caller: its components, but no requests. Cheap to clone.
@@ -77,9 +80,10 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    /// Serves the calls between shards that concern snapshots and Redis commands.
-    fn register_calls(&self) {
+    /// Serves the calls between shards that concern snapshots, Redis commands and members.
+    fn register_calls(self: &Arc<Self>) {
         let rpc = &self.shards.rpc;
+        rpc.register::<MembersCall>(self);
         rpc.register::<SnapshotCall>(&self.range_reader.snapshots);
         rpc.register::<PublishCall>(&self.publisher);
         rpc.register::<CountCall>(&self.key_counter);
@@ -174,10 +178,9 @@ impl Core {
             checkpoint_hook: OnceLock::new(),
             admin_handler: OnceLock::new(),
         };
+        let inner = Arc::new(inner);
         inner.register_calls();
-        Self {
-            inner: Arc::new(inner),
-        }
+        Self { inner }
     }
 
     /// This server's own data, with its limits, clocks and users.

@@ -90,6 +90,8 @@ pub mod kind {
     pub(crate) const FORMAT: u8 = 155;
     pub(crate) const ORIGINAL: u8 = 156;
     pub(crate) const BUILD: u8 = 157;
+    /// Shows or changes the members of the receiving shard.
+    pub const MEMBERS: u8 = 158;
 
     // Snapshots of paged ranges: 170 to 179.
     pub(crate) const EXPIRE: u8 = 170;

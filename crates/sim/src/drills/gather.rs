@@ -20,6 +20,7 @@ fn progress(process: &Process) -> Progress {
         last: Some((data.version(), data.index())),
         durable: process.evidence.has_caught_up.then_some(data.index()),
         seen: seen.map(|(id, seen)| (*id, seen.index)).collect(),
+        voters: data.membership.voters[0].clone(),
         ..Progress::default()
     }
 }
@@ -68,7 +69,12 @@ impl World {
             && let Some(replacement) = state.pending_replacement().cloned()
         {
             let answers = self.ask_original(host, &replacement);
-            state.settle(replacement, &answers, dir.settings.cluster_id);
+            if is_new {
+                let outcome = replacement.outcome(&answers, dir.settings.cluster_id);
+                state.settle(replacement, &outcome);
+            } else {
+                state.check_original(&answers);
+            }
             dir.store(state.clone());
         }
         if state.refusal().is_some() {

@@ -4,6 +4,8 @@
 //! 2. **Clusters in contact never both write as one store.** No two have one ID, no node serves while it is in contact
 //!    with its cluster's replacement, and a shard takes no writes from a copy of a shard that still serves it.
 //! 3. **Every fenced node has a way back.** The operator checks that at the end of a run, by taking it.
+//! 4. **A history forks only where its leader cannot know better.** No member that it reaches has seen it further and
+//!    has voters that it lacks. Only after such a fork may nodes diverge, or write separately under one ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,13 +30,40 @@ pub(super) struct Judge {
     /// The replacements, by their new cluster.
     pub(super) successions: BTreeMap<ClusterId, Succession>,
     pub(super) removed: BTreeSet<(ClusterId, NodeId)>,
-    /// The clusters in which an old snapshot has taken the place of a volume.
-    pub(super) rolled_back: BTreeSet<ClusterId>,
+    /// The clusters in which an old snapshot has become a node again.
+    rolled_back: BTreeSet<ClusterId>,
+    /// Those among them in which a leader has gone on without committed entries.
+    forked: BTreeSet<ClusterId>,
     /// The clusters of one node that another cluster has called.
     called: BTreeSet<ClusterId>,
 }
 
 impl Judge {
+    /// Rule 4, after each election.
+    pub(super) fn check_forks(&mut self, world: &World) -> Result<(), String> {
+        let snapshots = world.running.values().filter(|it| it.dir.is_rolled_back);
+        self.rolled_back
+            .extend(snapshots.map(|it| it.dir.cluster()));
+        for host in world.leaders() {
+            let dir = &world.running[&host].dir;
+            let cluster = dir.cluster();
+            if dir.data.log == world.histories[&cluster].log || !self.forked.insert(cluster) {
+                continue;
+            }
+            let knows_better = |peer: &Host| {
+                let witness = &world.running[peer];
+                let seen = witness.decision.state.members.get(&dir.id());
+                seen.is_some_and(|seen| seen.index >= dir.data.index())
+                    && !witness.dir.data.membership.voters[0]
+                        .is_subset(&dir.data.membership.voters[0])
+            };
+            if !self.rolled_back.contains(&cluster) || world.peers(host).iter().any(knows_better) {
+                return Err(format!("host {host} leads without committed entries"));
+            }
+        }
+        Ok(())
+    }
+
     /// Rule 1, after each tick.
     pub(super) fn check_fences(&mut self, world: &World) -> Result<(), String> {
         for process in world.running.values() {
@@ -65,15 +94,25 @@ impl Judge {
     fn explains(&self, host: Host, process: &Process, reason: Reason) -> bool {
         let dir = &process.dir;
         let cluster = dir.cluster();
-        let is_rolled_back = self.rolled_back.contains(&cluster);
+        let is_forked = self.forked.contains(&cluster);
         match reason {
             Reason::Replaced => self.given_up.contains(&cluster),
-            Reason::Copy => host != dir.home || is_rolled_back,
-            Reason::Diverged => is_rolled_back,
-            Reason::Removed => self.removed.contains(&(cluster, dir.id())) || is_rolled_back,
+            // A shard that has forked lacks what the other shard has seen.
+            Reason::Copy => {
+                host != dir.home || dir.is_rolled_back || is_forked && dir.data.shard.is_some()
+            }
+            Reason::Diverged => is_forked,
+            // Older copies may not know a node. That must end as soon as it has a leader.
+            Reason::Removed => {
+                self.removed.contains(&(cluster, dir.id()))
+                    || self.rolled_back.contains(&cluster) && process.leader.is_none()
+            }
             Reason::OriginalServes => dir.data.is_suspended(),
-            // A snapshot from when the first node was alone starts a second cluster too.
-            Reason::SecondCluster => self.called.contains(&cluster) || is_rolled_back,
+            // A snapshot from when the first node was alone starts a second cluster too. If a node joins that, the
+            // original is the one that is alone.
+            Reason::SecondCluster => {
+                self.called.contains(&cluster) || dir.is_rolled_back || is_forked
+            }
             Reason::Unfinished => false,
         }
     }
@@ -92,7 +131,7 @@ impl Judge {
             {
                 let is_twin = other.dir.cluster() == cluster && other.leader != process.leader;
                 // Two quorums from different times may have no member in common.
-                if is_twin && !self.rolled_back.contains(&cluster) {
+                if is_twin && !self.forked.contains(&cluster) {
                     return Err(format!(
                         "the hosts {host} and {at} write separately under one ID"
                     ));

@@ -16,6 +16,8 @@ use firn_replica::{Membership, NodeId};
 use crate::drills::judge::{Judge, Succession};
 use crate::drills::world::{Data, Dir, HOSTS, Host, Shard, World, host_of, member_at};
 
+/// The `cluster_id` of all clusters that have one, as from a copied file.
+const SHARED_SETTING: ClusterId = ClusterId(1);
 const STEPS: usize = 40;
 /// The ticks after a command: enough to ask the members, to elect, and to be heard.
 const SETTLING_TICKS: usize = 3;
@@ -107,6 +109,8 @@ impl Operator<'_> {
     fn settle(&mut self) {
         for _ in 0..SETTLING_TICKS {
             self.world.run_raft();
+            let checked = self.judge.check_forks(&self.world);
+            self.require(checked);
             self.world.deliver_calls();
             let hosts = Vec::from_iter(self.world.running.keys().copied());
             hosts.iter().for_each(|host| self.world.gather(*host));
@@ -162,7 +166,7 @@ impl Operator<'_> {
         // The low hosts are the first to retire.
         let free = self.choose(&free).min(self.choose(&free));
         let writer = self.choose(&self.writers());
-        match self.rng.index(26) {
+        match self.rng.index(28) {
             0 => {
                 self.record("stop", running?);
                 self.world.stop(running?);
@@ -204,6 +208,8 @@ impl Operator<'_> {
             21 => self.repair()?,
             22 => self.resume(stopped?)?,
             23 | 24 => self.reuse_seed_host(running?)?,
+            25 => self.promote(writer?)?,
+            26 => self.roll_back()?,
             _ => drop(self.found(free?)),
         }
         Some(())
@@ -251,6 +257,7 @@ impl Operator<'_> {
             },
             join: None,
             home: host,
+            is_rolled_back: false,
             data: Data {
                 membership: alone(identity.node, host),
                 ..Data::default()
@@ -260,8 +267,9 @@ impl Operator<'_> {
 
     fn found(&mut self, host: Host) -> ClusterId {
         self.record("found", host);
-        let cluster = ClusterId(self.rng.next_u64());
-        let setting = self.rng.one_in(3).then_some(cluster);
+        let random = ClusterId(self.rng.next_u64());
+        let setting = self.rng.one_in(3).then_some(SHARED_SETTING);
+        let cluster = ClusterId::of_new_cluster(setting, random);
         let dir = self.new_dir(
             host,
             Identity {
@@ -354,6 +362,21 @@ impl Operator<'_> {
         Some(())
     }
 
+    /// Makes voters of the standbys that follow a leader, as in a move of regions. Takes a snapshot first.
+    fn promote(&mut self, leader: Host) -> Option<()> {
+        self.snapshots.push(self.copy_of(leader)?);
+        self.record("promote", leader);
+        let following = self
+            .world
+            .running
+            .values()
+            .filter(|it| it.leader == Some(leader));
+        let nodes = Vec::from_iter(following.map(|it| it.dir.id()));
+        self.world
+            .commit(leader, &|data| data.membership.voters[0].extend(&nodes));
+        Some(())
+    }
+
     fn start_copy(&mut self, original: Host, host: Host) -> Option<()> {
         self.world.call(host, original)?;
         let copy = self.copy_of(original)?;
@@ -372,12 +395,12 @@ impl Operator<'_> {
     }
 
     fn roll_back(&mut self) -> Option<()> {
-        let snapshot = self.snapshot()?;
+        let mut snapshot = self.snapshot()?;
         if self.witness == Some(snapshot.cluster()) || self.lists_blind_drill(&snapshot) {
             return None;
         }
         self.record("roll back", snapshot.home);
-        self.judge.rolled_back.insert(snapshot.cluster());
+        snapshot.is_rolled_back = true;
         self.install(snapshot.home, snapshot, false);
         Some(())
     }
@@ -443,7 +466,7 @@ impl Operator<'_> {
     fn restore(&mut self, host: Host, intent: Intent) -> Option<()> {
         let backup = self.snapshot()?;
         let setting = backup.settings.cluster_id;
-        let cluster = ClusterId::of_new_cluster(setting, true, ClusterId(self.rng.next_u64()));
+        let cluster = ClusterId::of_new_cluster(setting, ClusterId(self.rng.next_u64()));
         let members = Roster::of(&backup.data.membership);
         let plan = Replacement {
             cluster: backup.cluster(),
@@ -463,7 +486,8 @@ impl Operator<'_> {
         );
         let answers = self.world.ask_original(host, &plan);
         let mut state = State::default();
-        state.settle(plan, &answers, None);
+        let outcome = plan.outcome(&answers, None);
+        state.settle(plan, &outcome);
         if state.clone_of.is_some() {
             // The command says so.
             self.judge.successions.remove(&cluster);
@@ -536,6 +560,7 @@ impl Operator<'_> {
         dir.settings.cluster_id = None;
         dir.settings.is_standby = false;
         dir.home = host;
+        dir.is_rolled_back = false;
         dir.data.membership = alone(dir.id(), host);
         if let Some(shard) = &mut dir.data.shard {
             shard.is_suspended = true;
@@ -595,7 +620,11 @@ impl Operator<'_> {
             let is_fenced =
                 process.is_some_and(|it| matches!(it.decision.verdict, Verdict::Fenced(_)));
             self.world.stop(host);
-            let dir = self.world.stopped.remove(&host);
+            let mut dir = self.world.stopped.remove(&host);
+            if let Some(copy) = dir.as_mut().filter(|dir| dir.home != host) {
+                // It is about to take its original's place.
+                copy.is_rolled_back = true;
+            }
             fenced.extend(dir.filter(|dir| is_fenced || dir.state().fence.is_some()));
         }
         for dir in fenced {

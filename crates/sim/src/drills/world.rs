@@ -83,6 +83,8 @@ pub(super) struct Dir {
     /// Where its cluster expects it.
     pub(super) home: Host,
     pub(super) data: Data,
+    /// Whether it is a snapshot that has taken the place of a volume. Only the judge knows.
+    pub(super) is_rolled_back: bool,
 }
 
 impl Dir {
@@ -155,6 +157,8 @@ pub(super) struct World {
     pub(super) stopped: BTreeMap<Host, Dir>,
     /// The side of the partition on which each host is.
     pub(super) sides: [bool; HOSTS],
+    /// The history of each cluster, without the commits that do not continue it. Only the judge knows.
+    pub(super) histories: BTreeMap<ClusterId, Data>,
     counter: u64,
 }
 
@@ -222,6 +226,13 @@ impl World {
         let mut data = self.running[&leader].dir.data.clone();
         data.log.push(self.next_number());
         change(&mut data);
+        let history = self
+            .histories
+            .entry(self.running[&leader].dir.cluster())
+            .or_default();
+        if data.log.starts_with(&history.log) {
+            history.clone_from(&data);
+        }
         let predecessors = self.running[&leader].decision.state.predecessors.clone();
         for process in self
             .running
@@ -237,7 +248,13 @@ impl World {
     pub(super) fn run_raft(&mut self) {
         self.running.values_mut().for_each(|it| it.leader = None);
         let mut hosts = Vec::from_iter(self.running.keys().copied());
-        hosts.sort_by_key(|host| self.running[host].dir.data.version());
+        hosts.sort_by_key(|host| {
+            let data = &self.running[host].dir.data;
+            // An only voter waits for no timeout, and its heartbeats keep the learners from electing another.
+            let leads_at_once =
+                data.membership.voters[0].len() == 1 && data.membership.nodes.len() > 1;
+            (leads_at_once, data.version())
+        });
         for host in hosts.into_iter().rev() {
             if !self.wins_election(host) {
                 continue;

@@ -159,7 +159,8 @@ impl Guard {
 
     /// What the node tells the members until a leader has caught it up.
     pub(super) fn progress(&self) -> Progress {
-        let members = self.node.status().membership.nodes.into_iter();
+        let membership = self.node.status().membership;
+        let members = membership.nodes.into_iter();
         let current = self.current.lock();
         let seen = current.decision.state.members.iter();
         Progress {
@@ -168,6 +169,7 @@ impl Guard {
             last: self.last_entry(),
             was_warned: false,
             durable: None,
+            voters: membership.voters.into_iter().flatten().collect(),
             seen: seen.map(|(id, seen)| (*id, seen.index)).collect(),
             addresses: members.map(|(id, member)| (id, member.address)).collect(),
         }

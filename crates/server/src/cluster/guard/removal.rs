@@ -4,7 +4,7 @@
 //!
 //! 1. **Data is deleted only if the leader of the node's cluster has twice not listed the node, and a ready
 //!    member [remembers it](crate::cluster::description).** The leader alone proves nothing: it may run on an old copy
-//!    of its directory, or on an empty one with the same `cluster_id`. A directory that has diverged is kept too.
+//!    of its directory. A directory that has diverged is kept too.
 //! 2. **A node rejoins only at its start.** One that is removed while it runs stays out, or no node could be removed.
 
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
 
 const FORGOTTEN: &str = "the leader does not list this node, but no member remembers that it was removed, so its data is \
-    kept: the leader may have started from an old copy or an empty directory. If the cluster has all its data, stop \
+    kept: the leader may have started from an old copy. If the cluster has all its data, stop \
     this node, and run `firn cluster rejoin`";
 
 /// What the cluster says about a node.

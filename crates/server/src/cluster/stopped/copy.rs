@@ -82,6 +82,19 @@ fn copy_files(fs: &dyn Fs, from: &Path, to: &Path, is_wanted: fn(&str) -> bool) 
     Ok(())
 }
 
+/// Makes an error about a damaged file in `copy`, which is about to be removed, name that file in `original`.
+fn naming_original(mut error: Error, copy: &Path, original: &Path) -> Error {
+    let path = match &mut error {
+        Error::Io(error) | Error::Engine(firn_engine::Error::Io(error)) => &mut error.path,
+        Error::Engine(firn_engine::Error::Corruption { path, .. }) => path,
+        _ => return error,
+    };
+    if let Ok(relative) = path.strip_prefix(copy) {
+        *path = original.join(relative);
+    }
+    error
+}
+
 /// The options for a database that is open only for a moment.
 pub(super) fn briefly(options: &Options) -> Options {
     Options {
@@ -144,7 +157,8 @@ impl NodeCopy {
             create_if_missing: true,
             ..briefly(options)
         };
-        let applied_ms = adopt::salvage(env, &root, home.node(), &options, &copy.path())?;
+        let applied_ms = adopt::salvage(env, &root, home.node(), &options, &copy.path())
+            .map_err(|error| naming_original(error, &root, dir))?;
         copy.time_ms = applied_ms
             .max(state.standby_ms.unwrap_or_default())
             .min(env.clock.unix_ms());

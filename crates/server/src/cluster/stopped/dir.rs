@@ -10,6 +10,9 @@ use firn_io::fs::FileLock;
 use firn_replica::data_dir::DataDir;
 use firn_replica::{Error, Result};
 
+/// The file in which a node saves how far cluster time is behind its wall clock.
+pub(super) const LAG_FILE: &str = "LAG";
+
 /// What a directory says about its node.
 #[derive(Debug)]
 pub struct NodeDir {
@@ -31,15 +34,20 @@ impl NodeDir {
     }
 }
 
+fn require_identity(env: &Env, dir: &Path) -> Result<Identity> {
+    Identity::read(env, dir)
+        .map_err(Error::Failed)?
+        .ok_or_else(|| {
+            Error::InvalidArgument(format!(
+                "{}: not the data directory of a cluster node",
+                dir.display()
+            ))
+        })
+}
+
 /// The identity and the state of a node that is about to leave its cluster, and so can do without a damaged state.
 pub(super) fn open_to_leave(env: &Env, dir: &Path) -> Result<(Identity, StateFile)> {
-    let Some(identity) = Identity::read(env, dir).map_err(Error::Failed)? else {
-        let detail = format!(
-            "{}: not the data directory of a cluster node",
-            dir.display()
-        );
-        return Err(Error::InvalidArgument(detail));
-    };
+    let identity = require_identity(env, dir)?;
     let file = StateFile::open(&env.fs, dir, Some(identity))
         .or_else(|_| StateFile::ignoring_contents(&env.fs, dir));
     Ok((identity, file.map_err(Error::Failed)?))
@@ -102,4 +110,18 @@ pub fn resume(env: &Env, dir: &Path, is_forced: bool) -> Result<Option<Fence>> {
     let lifted = state.resume(is_forced).map_err(Error::InvalidArgument)?;
     store(&mut file, &state)?;
     Ok(lifted)
+}
+
+/// Makes a stopped node forget how far cluster time was behind its wall clock.
+///
+/// # Errors
+/// The directory is no node, is in use, or cannot be changed.
+pub fn reset_time(env: &Env, dir: &Path) -> Result<()> {
+    require_identity(env, dir)?;
+    let _lock = lock(env, dir)?;
+    let path = dir.join(LAG_FILE);
+    if env.fs.exists(&path)? {
+        env.fs.remove_file(&path)?;
+    }
+    Ok(env.fs.sync_dir(dir)?)
 }

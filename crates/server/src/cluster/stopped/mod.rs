@@ -7,7 +7,8 @@ mod replace;
 
 pub(crate) use self::copy::remove_abandoned_copy;
 pub use self::copy::{NodeCopy, clone};
-pub use self::dir::{NodeDir, resume};
-pub use self::rejoin::rejoin;
+pub use self::dir::{NodeDir, reset_time, resume};
+pub use self::rejoin::{Kept, rejoin};
 pub(crate) use self::rejoin::{erase, finish_erasing};
+pub(crate) use self::replace::settle_before_bootstrap;
 pub use self::replace::{recover, settle_restore};

@@ -8,39 +8,95 @@
 //! | A crash after | Leaves | The next start |
 //! |---|---|---|
 //! | keeping the data | the node as it was | is that node's |
+//! | moving some files of a node without HOME | its log | fails as before, until the command is repeated |
 //! | storing `erasing` | the identity, and some or all data | deletes the rest |
 //! | deleting the identity | a new directory | clears `erasing`, and joins |
 
 use std::path::{Path, PathBuf};
 
 use firn_cluster::{Identity, Reason, identity};
-use firn_engine::Options;
+use firn_engine::directory::has_own_magic;
+use firn_engine::{Options, filenames};
 use firn_io::Env;
-use firn_replica::Result;
 use firn_replica::data_dir::DataDir;
+use firn_replica::{Error, Result};
 use firn_service::data_time;
 
 use crate::cluster::SPOOL_DIR;
 use crate::cluster::stopped::copy::{NodeCopy, failed};
-use crate::cluster::stopped::dir::{NodeDir, lock, open_to_leave};
+use crate::cluster::stopped::dir::{LAG_FILE, NodeDir, in_use, lock, open_to_leave};
 use crate::offline::core_of;
 
-/// Lets a stopped node join as a new one. If it `keeps_data`, returns the standalone database that has it.
+/// What a node has in its directory besides its states and tables. The log is last, because a directory that has it but
+/// no HOME does not start.
+const NODE_FILES: [&str; 10] = [
+    filenames::CURRENT,
+    filenames::BALLAST,
+    filenames::LOCK,
+    "HOME",
+    "PEERS",
+    LAG_FILE,
+    "snapshots",
+    "incoming",
+    "change-index",
+    "raft",
+];
+
+/// The directory in which a node's data was set aside.
+#[derive(Debug)]
+pub enum Kept {
+    /// A standalone database.
+    Database(PathBuf),
+    /// The files as they were. Without HOME, nothing tells which of them are current, so none is ever deleted.
+    Files(PathBuf),
+}
+
+/// Lets a stopped node join as a new one. Its data is deleted unless it `keeps_data`.
 ///
 /// # Errors
 /// The node is running; its data cannot be read; the directory cannot be changed.
-pub fn rejoin(
-    env: &Env,
-    dir: &Path,
-    options: &Options,
-    keeps_data: bool,
-) -> Result<Option<PathBuf>> {
+pub fn rejoin(env: &Env, dir: &Path, options: &Options, keeps_data: bool) -> Result<Option<Kept>> {
     let (identity, file) = open_to_leave(env, dir)?;
-    let mut kept = None;
-    if keeps_data && !file.state().is_erasing(identity) {
-        kept = keep_data(env, dir, identity, options)?;
-    }
+    let kept = match DataDir::check(&env.fs, dir) {
+        _ if file.state().is_erasing(identity) => None,
+        Err(Error::Io(error)) if error.is_corruption() => {
+            Some(Kept::Files(keep_files(env, dir, identity)?))
+        }
+        _ if keeps_data => keep_data(env, dir, identity, options)?.map(Kept::Database),
+        _ => None,
+    };
     erase(env, dir, file.state().is_fenced_as(Reason::Removed))?;
+    Ok(kept)
+}
+
+fn keep_files(env: &Env, dir: &Path, identity: Identity) -> Result<PathBuf> {
+    let fs = &*env.fs;
+    let mut names = Vec::new();
+    let mut states = vec![dir.to_owned()];
+    for entry in fs.list(dir)? {
+        if entry.is_dir && entry.name.starts_with("state-") {
+            states.push(dir.join(&entry.name));
+            names.push(entry.name);
+        } else if !entry.is_dir && has_own_magic(fs, dir, &entry.name)? {
+            names.push(entry.name);
+        }
+    }
+    let mut locks = Vec::new();
+    for path in states.iter().map(|state| state.join(filenames::LOCK)) {
+        if fs.exists(&path)? {
+            locks.push(fs.lock(&path).map_err(|error| in_use(dir, error))?);
+        }
+    }
+    // A repeated command goes on in the same directory.
+    let kept = dir.join(format!("kept-{}-{}", identity.node, identity.cluster));
+    fs.create_private_dir_durable(&kept)?;
+    for name in names.iter().map(String::as_str).chain(NODE_FILES) {
+        if fs.exists(&dir.join(name))? {
+            fs.rename(&dir.join(name), &kept.join(name))?;
+            fs.sync_dir(&kept)?;
+            fs.sync_dir(dir)?;
+        }
+    }
     Ok(kept)
 }
 

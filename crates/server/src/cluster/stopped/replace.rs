@@ -7,9 +7,7 @@ use std::path::Path;
 
 use firn_backup::records;
 use firn_cluster::replacement::{Answers, Outcome};
-use firn_cluster::{
-    ClusterId, Fence, Identity, Intent, NEVER, Reason, Replacement, Roster, State, StateFile,
-};
+use firn_cluster::{ClusterId, Identity, Intent, NEVER, Replacement, Roster, StateFile};
 use firn_engine::{Db, Options};
 use firn_io::Env;
 use firn_replica::adopt::{self, Recovered};
@@ -17,7 +15,7 @@ use firn_replica::{Error, Result};
 
 use crate::cluster::guard::{lineage, original};
 use crate::cluster::stopped::copy::{briefly, failed};
-use crate::cluster::stopped::dir::{lock, open_to_leave, store};
+use crate::cluster::stopped::dir::{NodeDir, lock, open_to_leave, store};
 use crate::config::{Config, Machine};
 use crate::offline::core_of;
 
@@ -82,16 +80,13 @@ pub fn recover(
     Ok((identity, recovered))
 }
 
-/// The replacement that a restored database would be. `None` if its original was no cluster. Marks a stated clone.
+/// The replacement that a restored database would be. `None` if its original was no cluster.
 fn plan_restore(env: &Env, dir: &Path, intent: Intent) -> Result<Option<Replacement>> {
     let options = Options {
-        read_only: intent != Intent::Clone,
+        read_only: true,
         ..briefly(&Machine::detect().engine_options())
     };
     let db = Db::open_with(env.clone(), dir, options)?;
-    if intent == Intent::Clone {
-        records::mark_as_clone(&db).map_err(failed)?;
-    }
     let original = records::original_cluster(&db).map_err(failed)?;
     let mut replacement = None;
     if let Some(cluster) = original.and_then(|id| ClusterId::parse(&id)) {
@@ -120,30 +115,60 @@ pub fn settle_restore(
     intent: Intent,
 ) -> Result<Option<Outcome>> {
     let mut plans = Vec::new();
-    let mut outcome = None;
+    let mut outcomes = Vec::new();
     for dir in dirs {
-        let Some(replacement) = plan_restore(env, dir, intent)? else {
-            continue;
-        };
-        let answers = ask(env, config, &replacement)?;
-        if matches!(outcome, None | Some(Outcome::Replace)) {
-            outcome = Some(replacement.outcome(&answers));
+        match plan_restore(env, dir, intent)? {
+            Some(replacement) => {
+                outcomes.push(replacement.outcome(&ask(env, config, &replacement)?, None));
+                plans.push((dir, replacement));
+            }
+            None if intent == Intent::Clone => mark_as_clone(env, dir)?,
+            None => {}
         }
-        plans.push((dir, replacement, answers));
     }
-    for (dir, mut replacement, answers) in plans {
-        if matches!(outcome, Some(Outcome::Clone(_))) {
-            replacement.intent = Intent::Clone;
-        }
-        let mut state = State::default();
-        state.settle(replacement, &answers, None);
-        if let Some(Outcome::Refuse(finding)) = &outcome {
-            state.fence = Some(Fence::new(Reason::OriginalServes, finding));
-        }
-        store(
-            &mut StateFile::open(&env.fs, dir, None).map_err(failed)?,
-            &state,
-        )?;
+    let Some(outcome) = Outcome::of_store(outcomes) else {
+        return Ok(None);
+    };
+    for (dir, replacement) in plans {
+        settle(env, dir, &replacement, &outcome)?;
     }
-    Ok(outcome)
+    Ok(Some(outcome))
+}
+
+/// Asks the original of a restored database again, with the node's credentials, just before it becomes a node. After
+/// that, only Raft may write to it, and it can no longer become a clone.
+pub(crate) fn settle_before_bootstrap(env: &Env, config: &Config) -> Result<()> {
+    let dir = &config.data_dir;
+    let NodeDir { identity, file } = NodeDir::read(env, dir).map_err(failed)?;
+    let Some(replacement) = file
+        .state()
+        .pending_replacement()
+        .filter(|_| identity.is_none())
+    else {
+        return Ok(());
+    };
+    let outcome = replacement.outcome(&ask(env, config, replacement)?, config.cluster_id);
+    if let Some(warning) = outcome.warning() {
+        tracing::warn!("{warning}");
+    }
+    settle(env, dir, replacement, &outcome)
+}
+
+fn settle(env: &Env, dir: &Path, replacement: &Replacement, outcome: &Outcome) -> Result<()> {
+    if matches!(outcome, Outcome::Clone(_)) {
+        mark_as_clone(env, dir)?;
+    }
+    let mut file = StateFile::open(&env.fs, dir, None).map_err(failed)?;
+    file.update(&mut |state| state.settle(replacement.clone(), outcome))
+        .map_err(failed)
+}
+
+fn mark_as_clone(env: &Env, dir: &Path) -> Result<()> {
+    let db = Db::open_with(
+        env.clone(),
+        dir,
+        briefly(&Machine::detect().engine_options()),
+    )?;
+    records::mark_as_clone(&db).map_err(failed)?;
+    Ok(db.close()?)
 }

@@ -304,7 +304,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "get",
         path: "/v1/cluster",
         summary: "Get the cluster's status as this node sees it.",
-        parameters: &[],
+        parameters: &["shard"],
         body: None,
         replies: &[
             (
@@ -356,7 +356,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/cluster/promote",
         summary: "Promote a learner that has caught up to voter.",
-        parameters: &[],
+        parameters: &["shard"],
         body: Some("Node"),
         replies: &[
             (204, "The node is a voter.", ""),
@@ -376,7 +376,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/cluster/demote",
         summary: "Demote a voter to a learner.",
-        parameters: &[],
+        parameters: &["shard"],
         body: Some("Node"),
         replies: &[
             (204, "The node is a learner.", ""),
@@ -396,7 +396,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/cluster/remove",
         summary: "Remove a node permanently.",
-        parameters: &[],
+        parameters: &["shard"],
         body: Some("Node"),
         replies: &[
             (204, "The node was removed.", ""),
@@ -417,7 +417,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/cluster/transfer",
         summary: "Transfer leadership to `node`, or by default to the voter with the longest log.",
-        parameters: &[],
+        parameters: &["shard"],
         body: Some("Node"),
         replies: &[
             (200, "The new leader.", "Node"),
@@ -433,7 +433,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/cluster/check",
         summary: "Start a comparison of the contents of all members. `/v1/status` has its progress and its result.",
-        parameters: &[],
+        parameters: &["shard"],
         body: None,
         replies: &[
             (202, "The comparison has started.", "CheckProgress"),
@@ -863,7 +863,7 @@ pub const OPERATIONS: &[Operation] = &[
         path: "/v1/status",
         summary: "Get the health of each cluster member, the number of further failures that the cluster tolerates, \
             the shards that are down, and the health of this server's background tasks.",
-        parameters: &[],
+        parameters: &["shard"],
         body: None,
         replies: &[(
             200,

@@ -37,6 +37,13 @@ pub const PARAMETERS: &[Parameter] = &[
          levels behave alike on a standalone server.",
     ),
     parameter(
+        "shard",
+        "query",
+        "integer",
+        "The shard whose cluster is meant. Its leader answers, through this node. A cluster without shards is shard \
+         0. Needs an administrator.",
+    ),
+    parameter(
         "durability",
         "query",
         "string",

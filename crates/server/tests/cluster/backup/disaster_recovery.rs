@@ -23,8 +23,7 @@ fn stores(destination: &Path) -> Vec<Restorable> {
     restorable::stores(&survey.unwrap_or_default())
 }
 
-/// Waits until a node has made a backup, and then loses its volume. Returns the ID of its store.
-async fn lose_volume(store: &mut Store, at: At) -> String {
+async fn wait_for_backup(store: &Store, at: At) {
     eventually("the store has a backup", async || {
         let page = store.send(at, "GET", "/metrics", &[], b"").await;
         let mut lines = page.text().lines();
@@ -41,6 +40,11 @@ async fn lose_volume(store: &mut Store, at: At) -> String {
             .is_some()
     })
     .await;
+}
+
+/// Waits until a node has made a backup, and then loses its volume. Returns the ID of its store.
+async fn lose_volume(store: &mut Store, at: At) -> String {
+    wait_for_backup(store, at).await;
     store.stop_node(at).await;
     std::fs::remove_dir_all(&store.config(at).data_dir).unwrap();
     let all = stores(&store.path("backups"));
@@ -58,6 +62,18 @@ async fn with_backups(clusters: usize) -> Store {
     store.start_node(NODE).await;
     store.put(NODE, "a", "1").await;
     store
+}
+
+async fn assert_no_uploads(store: &Store, clone: At) {
+    eventually("the clone says why it has no backups", async || {
+        store
+            .send(clone, "GET", "/v1/status", &[], b"")
+            .await
+            .text()
+            .contains("is a clone of store")
+    })
+    .await;
+    assert_eq!(stores(&store.path("backups")).len(), 1);
 }
 
 async fn predecessors(store: &Store, at: At) -> usize {
@@ -124,17 +140,25 @@ async fn a_drill_neither_replaces_the_original_nor_blocks_its_restore() {
     const DRILL: At = (1, 0);
     let mut store = with_backups(2).await;
     let destination = store.path("backups");
-    eventually("there is a backup", async || {
-        stores(&destination).len() == 1
-    })
-    .await;
+    wait_for_backup(&store, NODE).await;
+    // A stop uploads the rest.
+    store.stop_node(NODE).await;
+    store.start_node(NODE).await;
     let original = stores(&destination)[0].store.to_string();
     store.config(DRILL).restore.store = Some(original.clone());
+    store.start_node(DRILL).await;
+    assert_no_uploads(&store, DRILL).await;
+    store.stop_node(DRILL).await;
+    std::fs::remove_dir_all(&store.config(DRILL).data_dir).unwrap();
+
+    // While the original is silent, this may be a disaster, and so has backups.
+    store.stop_node(NODE).await;
     store.config(DRILL).cluster_id = ClusterId::parse("0123456789abcdef");
     store.start_node(DRILL).await;
     assert_eq!(predecessors(&store, DRILL).await, 0);
     lose_volume(&mut store, DRILL).await;
 
+    store.start_node(NODE).await;
     store.put(NODE, "a", "2").await;
     lose_volume(&mut store, NODE).await;
     store.config(NODE).restore.store = Some(original);
@@ -158,15 +182,7 @@ async fn a_clone_with_the_settings_of_its_original_shares_neither_its_id_nor_its
     store.start_node(CLONE).await;
     assert_ne!(store.node(CLONE).identity().cluster, id);
     assert_eq!(predecessors(&store, CLONE).await, 0);
-    eventually("the clone says why it has no backups", async || {
-        store
-            .send(CLONE, "GET", "/v1/status", &[], b"")
-            .await
-            .text()
-            .contains("is a clone of store")
-    })
-    .await;
-    assert_eq!(stores(&store.path("backups")).len(), 1);
+    assert_no_uploads(&store, CLONE).await;
 }
 
 /// Alerts: FirnRestorePointOld

@@ -104,7 +104,10 @@ async fn a_replica_that_differs_is_reported_and_stops_with_its_data_readable() {
     let dir = store.config(victim).data_dir.clone();
     stopped::resume(&Env::os(1), &dir, false).unwrap_err();
     let kept = stopped::rejoin(&Env::os(2), &dir, &Options::default(), true);
-    let db = Db::open(kept.unwrap().unwrap(), Options::default()).unwrap();
+    let Ok(Some(stopped::Kept::Database(kept))) = kept else {
+        panic!("{kept:?}");
+    };
+    let db = Db::open(kept, Options::default()).unwrap();
     assert_eq!(db.get(b"k").unwrap().unwrap(), b"wrong");
     db.close().unwrap();
 
