@@ -13,7 +13,8 @@
 //!    transport would take the address for the shard's. The other shards treat new addresses of shard 0 likewise.
 //! 4. **A recovered shard uses no other shard while its original answers one of them.** It asks them at its start, as
 //!    long as it is suspended, and before a repair. The original is whatever has a quorum at the listed addresses, and
-//!    is not suspended.
+//!    is not suspended. It may miss a question, so a repair asks in several rounds. Once found, it counts as gone only
+//!    if a witness says so in each of them: silence is no evidence.
 //!
 //! A suspended shard is known to have gone back. Its repair raises its version above all that the others have seen.
 
@@ -29,7 +30,7 @@ use firn_replica::tasks::join_all;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::agreement::Agreement;
 use crate::members::list::ShardMember;
@@ -41,6 +42,9 @@ use crate::rpc::transport::ShardPeer;
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node waits for an answer from the listed addresses of a shard.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// In how many rounds in a row an original must be missing, and the pause between them.
+const ABSENCE_ROUNDS: usize = 5;
+const ABSENCE_PAUSE: Duration = Duration::from_millis(500);
 
 call! {
     /// Asks a node what it knows about a shard. It answers whatever its own standing is.
@@ -204,7 +208,9 @@ impl Agreement {
                     witness,
                 });
             }
-            self.look_for_original().await?;
+            let was_found = self.evidence.lock().original_at.is_some();
+            let rounds = if was_found { ABSENCE_ROUNDS } else { 1 };
+            self.look_for_original(rounds).await?;
             let have_all_answered = pending.iter().all(|shard| check.answered.contains(shard));
             Ok(have_all_answered && view.state.suspended.is_none())
         })
@@ -220,12 +226,9 @@ impl Agreement {
         Ok(!ranges.is_suspended)
     }
 
-    /// If this shard is suspended, the address at which another shard still reaches its original.
-    async fn find_original(&self) -> Result<Option<String>> {
+    /// For each node of the other shards that answers, the address at which it reaches the original of this shard.
+    async fn ask_witnesses(&self) -> Result<Vec<Option<String>>> {
         let state = self.members.shard_state()?;
-        if state.suspended.is_none() {
-            return Ok(None);
-        }
         let mut witnesses = Vec::new();
         for shard in self.members.other_shards()? {
             witnesses.extend(self.rpc.members_of(shard)?);
@@ -235,7 +238,12 @@ impl Agreement {
         };
         let ask = |node| timeout(RIVAL_TIMEOUT + ASK_TIMEOUT, self.rpc.call_node(node, &call));
         let answers = join_all(witnesses.iter().map(ask)).await;
-        let Some(address) = answers.into_iter().find_map(|answer| answer.ok()?.ok()?) else {
+        Ok(answers.into_iter().flatten().flatten().collect())
+    }
+
+    /// The address of the original in those answers.
+    async fn find_original(&self, answers: Vec<Option<String>>) -> Result<Option<String>> {
+        let Some(address) = answers.into_iter().flatten().next() else {
             return Ok(None);
         };
         // If a repair has resumed this shard meanwhile, the witness may have reached this very cluster.
@@ -244,15 +252,34 @@ impl Agreement {
     }
 
     /// Records and returns the address at which the original of this shard serves.
-    async fn look_for_original(&self) -> Result<Option<String>> {
-        let address = self.find_original().await?;
-        self.evidence.lock().original_at.clone_from(&address);
-        Ok(address)
+    async fn look_for_original(&self, rounds: usize) -> Result<Option<String>> {
+        let mut absences = 0;
+        for round in 0..rounds {
+            if round > 0 {
+                sleep(ABSENCE_PAUSE).await;
+            }
+            if self.members.shard_state()?.suspended.is_none() {
+                self.evidence.lock().original_at = None;
+                return Ok(None);
+            }
+            let answers = self.ask_witnesses().await?;
+            let has_witness = !answers.is_empty();
+            if let Some(address) = self.find_original(answers).await? {
+                self.evidence.lock().original_at = Some(address);
+                break;
+            }
+            absences += usize::from(has_witness);
+        }
+        let mut evidence = self.evidence.lock();
+        if absences == ABSENCE_ROUNDS {
+            evidence.original_at = None;
+        }
+        Ok(evidence.original_at.clone())
     }
 
     /// Fails if this shard is a recovered copy of one that still serves.
     pub(crate) async fn require_no_original(&self) -> Result<()> {
-        let Some(address) = self.look_for_original().await? else {
+        let Some(address) = self.look_for_original(ABSENCE_ROUNDS).await? else {
             return Ok(());
         };
         Err(Error::invalid(format!(

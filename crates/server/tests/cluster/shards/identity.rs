@@ -1,6 +1,7 @@
 //! A copy of a shard takes no part in the store, and a node that has left it serves nothing.
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use firn_cluster::{Reason, Verdict};
 use firn_io::Env;
@@ -249,6 +250,8 @@ async fn a_shard_that_was_removed_or_replaced_serves_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovered_copy_uses_no_other_shard_while_its_original_serves() {
+    const NODES: u8 = 151;
+    const ORIGINAL: u8 = 156;
     let mut store = Store::split_at_m([1, 1]).await;
     store.put(FIRST, "a", "real").await;
     store.put(FIRST, "z", "real").await;
@@ -268,11 +271,26 @@ async fn a_recovered_copy_uses_no_other_shard_while_its_original_serves() {
 
         let service = store.service(copy);
         let repairer = &service.shards().repairer;
+        // The witness is silent, or the original misses two questions.
+        let (kind, times) = if original == FIRST {
+            (ORIGINAL, usize::MAX)
+        } else {
+            (NODES, 2)
+        };
+        let calls = AtomicUsize::new(0);
+        store.filter_calls(move |_, _, request| {
+            if request[1] == kind && calls.fetch_add(1, Ordering::Relaxed) < times {
+                Fate::Refuse
+            } else {
+                Fate::Deliver
+            }
+        });
         let refused = repairer.repair_shards(service.caller()).await.unwrap_err();
         assert!(
             refused.detail.contains("original still serves"),
             "{refused}"
         );
+        store.filter_calls(|_, _, _| Fate::Deliver);
         let target = format!("/v1/keys/{other_key}");
         assert_eq!(
             store.send(copy, "PUT", &target, &[], b"drill").await.status,
