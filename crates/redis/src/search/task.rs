@@ -320,7 +320,7 @@ impl Task {
     pub(crate) fn run(&self, source: Source<'_>, context: &mut Context) -> CommandResult {
         let _instant = source.db.freeze_and_pin_time();
         let redis = Arc::clone(context.redis());
-        self.with_request(|request| {
+        Ok(self.with_request(|request| {
             let Some(request) = request else {
                 return self.reply(&self.summarize(&redis, source)?, context);
             };
@@ -330,16 +330,7 @@ impl Task {
                 reply::write_hits(request, &found, &mut context.out);
                 Ok(())
             })
-        })
-        .map_err(Self::failure)
-    }
-
-    /// The reply for an error. Clients recognize a syntax error by its first words.
-    pub fn failure(error: Error) -> CommandError {
-        if error.detail.starts_with("Syntax error") {
-            return command_error_with(error.detail);
-        }
-        error.into()
+        })?)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::query::brackets::require_flag;
 use crate::query::reader::Reader;
 use crate::query::{Distance, Nearest, Node, Query, Text, Word};
 use crate::schema::{AttributeKind, Schema};
-use crate::text::{self, Language, Tokenizer, is_separator};
+use crate::text::{self, Language, is_separator};
 use crate::words::keyword;
 
 const MAX_QUERY_BYTES: usize = 1 << 20;
@@ -241,28 +241,7 @@ impl Parser<'_> {
         (!self.schema.is_stop_word(&text)).then_some(Word { text, stem })
     }
 
-    /// In dialect 1 of Redis, a phrase begins with two words that are no stop words. Clients know the error's text.
-    fn refuse_early_stop_word(&self, phrase: &[u8], start: usize) -> Result<()> {
-        let mut rest = phrase;
-        for _ in 0..2 {
-            while let Some(len) = Tokenizer::Ascii.separator_len(rest) {
-                rest = &rest[len..];
-            }
-            let at = start + phrase.len() - rest.len();
-            let (word, after) = rest.split_at(Tokenizer::Ascii.word_len(rest));
-            if !word.is_empty() && self.word(word.into(), false).is_none() {
-                return Err(invalid(format!(
-                    "Syntax error at offset {at} near {}",
-                    shown(word)
-                )));
-            }
-            rest = after;
-        }
-        Ok(())
-    }
-
     fn phrase(&mut self) -> Result<Option<Text>> {
-        let start = self.reader.at;
         let quoted = self.reader.quoted(b'"')?;
         if quoted.is_empty() {
             let attributes = &self.schema.attributes;
@@ -274,9 +253,6 @@ impl Parser<'_> {
         let parameter = quoted
             .strip_prefix(b"$")
             .and_then(|name| self.reader.value_of(name).ok());
-        if self.settings.dialect == 1 && parameter.is_none() {
-            self.refuse_early_stop_word(quoted, start)?;
-        }
         let words = self
             .schema
             .tokenizer

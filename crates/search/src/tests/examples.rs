@@ -81,17 +81,10 @@ fn each_kind_of_clause_finds_its_documents() {
 }
 
 #[test]
-fn only_dialect_1_refuses_a_stop_word_at_the_start_of_a_phrase() {
+fn a_phrase_may_have_stop_words_in_every_dialect() {
     let index = shop();
-    for (query, in_dialect_1) in [
-        (
-            "(@body:\"the wet road\")",
-            "Syntax error at offset 8 near the",
-        ),
-        ("\"wet The road\"", "Syntax error at offset 5 near The"),
-        ("\"wet road of\"", "a"),
-    ] {
-        assert_eq!(index.keys(query, ""), in_dialect_1);
+    for query in ["(@body:\"the wet road\")", "\"wet The road\""] {
+        assert_eq!(index.keys(query, ""), "a");
         assert_eq!(index.keys(query, "DIALECT 2"), "a");
     }
 }

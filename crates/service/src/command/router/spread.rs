@@ -160,11 +160,7 @@ impl CommandRouter {
         let look_up = move || Ok((Task::new(&context, request.commands.get(0).1), context));
         let (task, mut context) = self.store.blocking(look_up).await?;
         let task = task?;
-        let outcome = self
-            .scanner
-            .search_over_shards(&task, level)
-            .await
-            .map_err(Task::failure)?;
+        let outcome = self.scanner.search_over_shards(&task, level).await?;
         let reply = move || task.reply(&outcome, &mut context).map(|()| context);
         Ok(self.store.blocking(reply).await?)
     }
