@@ -114,8 +114,9 @@ fn any_write(rng: &mut Rng, may_be_large: bool) -> String {
 async fn scan(redis: &Arc<Redis>, kind: &str, read: &str) -> Vec<(String, String, Option<u64>)> {
     let mut found = Vec::new();
     for key in run(redis, "KEYS d:*").await.split_whitespace() {
+        // `HLEN` of a large hash would count its expired fields.
         if run(redis, &format!("TYPE {key}")).await[1..] != *kind
-            || run(redis, &format!("HLEN {key}")).await == ":0"
+            || run(redis, &format!("HKEYS {key}")).await.is_empty()
         {
             continue;
         }
