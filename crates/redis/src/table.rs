@@ -628,7 +628,7 @@ commands! {
         "Returns the values at a path as nested replies." json::read::resp;
     "json.debug|memory" -3 "readonly" Read (2 2 1) "json" "8.0.0" "key [path]"
         "Returns the sizes of the values at a path, in bytes of compact JSON." json::read::debug_memory;
-    "firn.setjson" -3 "write denyoom" Modify (1 1 1) "json" "0.1.3" "key document [NX | XX | IFVERSION version] [PX milliseconds | PXAT unix-milliseconds]"
+    "firn.setjson" -3 "write denyoom" Modify (1 1 1) "json" "0.1.2" "key document [NX | XX | IFVERSION version] [PX milliseconds | PXAT unix-milliseconds]"
         "Replaces a key of any type by a document, as a PUT over HTTP does. Returns the new version or, if the condition fails, a list with the current one." json::write::replace_key;
 
     // Secondary indexes.
