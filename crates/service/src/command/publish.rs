@@ -133,9 +133,11 @@ impl Publisher {
                 for &message in messages {
                     let call = wire::encode_published(message);
                     // A broadcast is best effort, and may wait for a slow node.
-                    let reserved = self.store.budget().reserve_buffer(call.len());
+                    let reserved = self.store.budget().reserve_counted_buffer(call.len());
                     match reserved {
-                        Ok(reserved) => node.broadcast(&ReservedBytes::wrap(call.into(), reserved)),
+                        Ok(reserved) => {
+                            node.broadcast(&ReservedBytes::wrap(call.into(), Some(reserved)))
+                        }
                         Err(error) => tracing::warn!(%error, "a published message was not relayed"),
                     }
                 }

@@ -1,17 +1,28 @@
 //! The memory of the entries that a scan has passed to its sink. It is reserved before the sink grows.
+//!
+//! A page without room is refused. A stream has sent its status already, so it waits, while it holds little.
 
+use std::time::Duration;
+
+use firn_store::Store;
 use firn_store::budget::{Budget, UNCOUNTED_BUFFER_BYTES};
 use firn_store::error::Result;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep};
 
-/// A reservation grows in multiples of this.
+/// A page's reservation grows in multiples of this.
 const STEP_BYTES: usize = 48 << 10;
 /// The chunks of a stream that exist at once: one in the sink, and two in the transport.
 const CHUNKS_IN_FLIGHT: usize = 3;
+/// How long a stream waits for room. By default, stalled readers lose theirs sooner.
+const MAX_WAIT: Duration = Duration::from_secs(90);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct ScanMemory {
     /// The sink may hold this much without a further reservation.
     covered_bytes: usize,
+    /// What a stream must reserve before its next entry.
+    missing_bytes: Option<usize>,
     /// For a page, or for the ordinary chunks of a stream.
     entries: Option<OwnedSemaphorePermit>,
     /// For the last chunk of a stream, if a large value has made it exceed its size.
@@ -26,6 +37,7 @@ impl ScanMemory {
             } else {
                 usize::MAX
             },
+            missing_bytes: None,
             entries: None,
             large_value: None,
         }
@@ -51,18 +63,40 @@ impl ScanMemory {
     }
 
     fn grow(&mut self, budget: &Budget, needed_bytes: usize, chunk_bytes: usize) -> Result<()> {
-        let bytes = needed_bytes.next_multiple_of(STEP_BYTES);
-        self.entries = None;
-        self.covered_bytes = bytes;
-        self.entries = if chunk_bytes == usize::MAX {
-            budget.reserve_reply(bytes)?
-        } else if bytes < chunk_bytes {
-            budget.reserve_buffer(bytes)?
-        } else {
-            self.covered_bytes = usize::MAX;
-            budget.reserve_buffer(CHUNKS_IN_FLIGHT * chunk_bytes)?
-        };
+        if chunk_bytes == usize::MAX {
+            self.covered_bytes = needed_bytes.next_multiple_of(STEP_BYTES);
+            self.entries = None;
+            self.entries = budget.reserve_reply(self.covered_bytes)?;
+            return Ok(());
+        }
+        self.covered_bytes = usize::MAX;
+        let bytes = CHUNKS_IN_FLIGHT * chunk_bytes;
+        match budget.reserve_buffer(bytes) {
+            Ok(reserved) => self.entries = reserved,
+            Err(_) => self.missing_bytes = Some(bytes),
+        }
         Ok(())
+    }
+
+    #[inline]
+    pub(super) fn must_wait(&self) -> bool {
+        self.missing_bytes.is_some()
+    }
+
+    /// Waits for the room that a stream lacks.
+    pub(super) async fn wait_for_room(&mut self, store: &Store) -> Result<()> {
+        let Some(bytes) = self.missing_bytes.take() else {
+            return Ok(());
+        };
+        let deadline = Instant::now() + MAX_WAIT;
+        loop {
+            let reserved = store.budget().reserve_buffer(bytes);
+            if reserved.is_ok() || Instant::now() >= deadline || store.is_draining() {
+                self.entries = reserved?;
+                return Ok(());
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
     }
 
     /// The reservation that must last until the latest chunk is sent.

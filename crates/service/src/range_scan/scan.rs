@@ -236,10 +236,11 @@ impl<S: Sink> RangeScan<S> {
         self.next_cursor.as_deref()
     }
 
-    /// Whether the scan must wait for other nodes, or for keys to expire. Only [`RangeScan::fill_async`] does that.
+    /// Whether the scan must wait for other nodes, expiry or memory. Only [`RangeScan::fill_async`] does that.
     pub fn must_wait(&self) -> bool {
         matches!(self.source, Source::Fetched { more: Some(_), .. })
             || self.expiry_wait == ExpiryWait::Needed
+            || self.memory.must_wait()
     }
 
     /// Scans until the sink holds `chunk_bytes`, or the scan ends or must wait. Blocks.
@@ -284,8 +285,10 @@ impl<S: Sink> RangeScan<S> {
         }
     }
 
-    /// Waits for overdue keys, or fetches more entries if all that were fetched have gone to the sink.
+    /// Waits for memory and overdue keys, or fetches more entries if all that were fetched have gone to the sink.
     async fn fetch(&mut self) -> Result<()> {
+        let waited = self.memory.wait_for_room(&self.store).await;
+        waited.inspect_err(|_| self.next_cursor = self.cursor())?;
         if self.expiry_wait == ExpiryWait::Needed {
             let waited = self.store.wait_for_expiry(self.time, MAX_EXPIRY_WAIT).await;
             waited.inspect_err(|_| self.next_cursor = self.cursor())?;
@@ -344,7 +347,7 @@ impl<S: Sink> RangeScan<S> {
         {
             permit.renew(self.store.access())?;
         }
-        while self.sink.waiting_bytes() < chunk_bytes {
+        while self.sink.waiting_bytes() < chunk_bytes && !self.memory.must_wait() {
             let mut dumped = Vec::new();
             let entry = match &mut self.source {
                 Source::Local(iter, typed, snapshot) => {

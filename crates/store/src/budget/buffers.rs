@@ -53,7 +53,8 @@ impl Budget {
         self.reserve_counted_buffer(bytes).map(Some)
     }
 
-    fn reserve_counted_buffer(&self, bytes: usize) -> Result<OwnedSemaphorePermit> {
+    /// Like [`Budget::reserve_buffer`], however small it is.
+    pub fn reserve_counted_buffer(&self, bytes: usize) -> Result<OwnedSemaphorePermit> {
         match self.take_buffer(bytes, 3) {
             Some(permit) => Ok(permit),
             None if self.fits_in_half(bytes) => self.reserve_body(bytes),

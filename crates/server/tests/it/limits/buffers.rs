@@ -1,6 +1,7 @@
 //! Replies of medium size, ranges and the buffers of connections count against the budget.
 
 use std::iter::from_fn;
+use std::time::Duration;
 
 use firn_testkit::grpc::Rpc;
 use firn_testkit::http::raw::request;
@@ -10,6 +11,7 @@ use firn_testkit::wait::eventually;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
 
 const MEDIUM_BYTES: usize = 40_000;
 const LIMIT_BYTES: usize = 16 << 20;
@@ -36,7 +38,7 @@ fn fill(server: &Running) -> Vec<OwnedSemaphorePermit> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_without_room_are_refused_unless_they_are_small() {
+async fn reads_without_room_are_refused_or_wait_unless_they_are_small() {
     let server = start().await;
     let rpc = Rpc::to(&server).await;
     let stream = async || {
@@ -50,15 +52,20 @@ async fn reads_without_room_are_refused_unless_they_are_small() {
     for reply in [
         server.get("/v1/keys/medium").await,
         server.get("/v1/range").await,
-        stream().await,
     ] {
         assert!(reply.text().contains("limits.inflight_bytes"));
     }
     let refused = rpc.get(b"medium").await.unwrap_err();
     assert!(refused.message().contains("limits.inflight_bytes"));
+    let mut waiting = Box::pin(stream());
+    assert!(
+        timeout(Duration::from_millis(200), &mut waiting)
+            .await
+            .is_err()
+    );
     drop(taken);
     assert!(rpc.get(b"medium").await.is_ok());
-    assert!(stream().await.text().contains(r#""count":2"#));
+    assert!(waiting.await.text().contains(r#""count":2"#));
     server.stop().await;
 }
 
