@@ -133,11 +133,17 @@ fn is_under(prefix: &[u8], key: &[u8]) -> bool {
         && (prefix.len()..=MAX_KEY_BYTES).contains(&key.len())
 }
 
-fn is_under_any(prefixes: &[Vec<u8>], key: &[u8]) -> bool {
-    let passed = prefixes.partition_point(|prefix| prefix.iter().le(key));
-    prefixes[..passed]
-        .last()
-        .is_some_and(|prefix| is_under(prefix, key))
+/// A binary search, which ends at the first prefix that the key has.
+#[inline]
+fn is_under_any(mut prefixes: &[Vec<u8>], key: &[u8]) -> bool {
+    while let (before, [prefix, after @ ..]) = prefixes.split_at(prefixes.len() / 2) {
+        prefixes = match prefix.iter().zip(key).find(|(a, b)| a != b) {
+            Some((a, b)) if a < b => after,
+            None if prefix.len() <= key.len() => return key.len() <= MAX_KEY_BYTES,
+            _ => before,
+        };
+    }
+    false
 }
 
 fn meets_range(prefixes: &[Vec<u8>], start: &[u8], end: &[u8]) -> bool {
@@ -314,6 +320,21 @@ impl Coverage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_search_among_prefixes_agrees_with_trying_each() {
+        let all = ["aa", "ab", "b", "caa", "cb", "cca"].map(Vec::from);
+        for len in 0..=4 {
+            for number in 0..=u8::MAX {
+                let key = Vec::from_iter((0..len).map(|at| b'a' + (number >> (2 * at)) % 4));
+                for prefixes in (0..=all.len()).map(|count| &all[..count]) {
+                    let expected = prefixes.iter().any(|prefix| key.starts_with(prefix));
+                    assert_eq!(is_under_any(prefixes, &key), expected, "{key:?}");
+                }
+            }
+        }
+        assert!(!is_under_any(&all, &[b'b'; MAX_KEY_BYTES + 1]));
+    }
 
     #[test]
     fn golden_marks() {
