@@ -1,10 +1,12 @@
 //! Latency against the offered load, which rises for each system until it falls behind.
 
+use std::collections::BTreeMap;
+
 use super::api::{CLIENTS, KEYS};
 use crate::Result;
 use crate::bench::clients::{Pace, Workload, load_keys};
 use crate::bench::options::Options;
-use crate::bench::results::{P50, P99, Results};
+use crate::bench::results::{P50, P99, RATE, Results};
 use crate::bench::session::{Protocol, Session};
 use crate::bench::systems::{ETCD, KVROCKS, Kind, REDIS, Settings, System};
 
@@ -34,6 +36,7 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
             session.put(number)
         }
     };
+    let mut highest = BTreeMap::new();
     for thousands in THOUSANDS_PER_SECOND {
         let name = &format!("{thousands}k/s");
         let workload = Workload {
@@ -49,9 +52,12 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
             time: options.turn(),
         };
         let mut answered = vec![Vec::new(); systems.len()];
-        for _ in 0..options.rounds {
+        for round in 0..options.rounds {
             for (system, rates) in systems.iter().zip(&mut answered) {
-                rates.push(workload.measure(system, pace, results)?.per_second());
+                let rate = workload.measure(system, pace, results)?.per_second();
+                let best = highest.entry((system.name, round)).or_insert(rate);
+                *best = rate.max(*best);
+                rates.push(rate);
             }
         }
         for (at, rates) in answered.iter().enumerate().rev() {
@@ -62,6 +68,9 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
                 systems.remove(at);
             }
         }
+    }
+    for ((system, _), rate) in highest {
+        results.add("highest load", RATE, system, rate);
     }
     Ok(())
 }
