@@ -80,7 +80,7 @@ pub(crate) fn print(args: &BenchArgs, dir: Option<&Path>, outcomes: &[Outcome]) 
     machine.push((
         "data",
         format!(
-            "{} keys of {} bytes, values of {} bytes, {} puts a batch",
+            "{} keys of {} bytes, values of {} bytes, batches of {}",
             text::count(args.keys),
             args.key_size,
             args.value_size,

@@ -112,7 +112,7 @@ await run(async () => {
     const figure = page.locator('figure').first();
     const readout = () => figure.locator('.readout').innerText();
     expect(/now$/.test(await readout()), 'the latest values are shown first');
-    await figure.locator('svg').hover({ position: { x: 5, y: 40 } });
+    await figure.locator('svg').hover({ position: { x: 1, y: 40 } });
     const oldest = await until('the values under the pointer', async () => /at .*/.exec(await readout())?.[0]);
     await page.mouse.move(0, 0);
     await figure.locator('svg').focus();

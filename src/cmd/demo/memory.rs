@@ -11,6 +11,7 @@ use firn_io::rng::Rng;
 
 use crate::cmd::demo::DemoArgs;
 use crate::cmd::demo::data::Data;
+use crate::cmd::demo::disk::require_space;
 use crate::cmd::demo::measure::{Latencies, print};
 use crate::cmd::demo::servers::start_alone;
 use crate::exit::Result;
@@ -36,6 +37,7 @@ fn evict_files(dir: &Path) {
 }
 
 pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
+    require_space(dir, args.size as u64)?;
     let (server, client) = start_alone(dir, &["--memory", &MEMORY_BYTES.to_string()])?;
     let data = Data::new(VALUE_BYTES);
     note(format_args!(

@@ -2,6 +2,7 @@
 
 mod crash;
 mod data;
+mod disk;
 mod failover;
 mod growth;
 mod latency;
@@ -57,11 +58,11 @@ pub(crate) struct DemoArgs {
     #[arg(long)]
     pub(crate) shards: bool,
     /// Number of nodes in each shard
-    #[arg(long, value_name = "COUNT", default_value_t = 3, requires = "shards",
+    #[arg(long, value_name = "COUNT", default_value_t = 3, requires = "shards", conflicts_with = "promise",
         value_parser = clap::value_parser!(u8).range(1..=5))]
     pub(crate) nodes: u8,
     /// Number of keys in the sharded store, each with a value of 1 KiB
-    #[arg(long, value_name = "COUNT", default_value_t = 30_000, requires = "shards",
+    #[arg(long, value_name = "COUNT", default_value_t = 30_000, requires = "shards", conflicts_with = "promise",
         value_parser = clap::value_parser!(u32).range(1_000..=1_000_000))]
     pub(crate) keys: u32,
     /// Number of clients; `latency` and `memory` measure with one, and `load` gives each eight connections
@@ -89,6 +90,7 @@ impl DemoArgs {
 pub(crate) fn run(args: &DemoArgs) -> Result<()> {
     signals::on_signal(servers::kill_all)?;
     let dir = host::temp_dir("firn-demo")?;
+    disk::warn_if_in_memory(dir.path());
     if args.shards {
         return growth::run(args, dir.path());
     }

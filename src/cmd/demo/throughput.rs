@@ -16,7 +16,7 @@ use crate::{host, text};
 pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
     let (_server, client) = start_alone(dir, &[])?;
     let data = Data::new(SMALL_VALUE_BYTES);
-    let keys_per_row = (args.size / 2 / (KEY_BYTES + SMALL_VALUE_BYTES)) as u64;
+    let keys_per_row = (args.size / 2 / (KEY_BYTES + SMALL_VALUE_BYTES)).max(1) as u64;
     note(format_args!(
         "{} clients write up to {} in values of {SMALL_VALUE_BYTES} bytes; each write waits for fsync",
         args.clients,

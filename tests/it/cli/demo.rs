@@ -80,3 +80,17 @@ fn a_benchmark_shows_its_progress_without_a_terminal() {
         output.stderr
     );
 }
+
+#[test]
+fn a_demo_refuses_what_it_cannot_do() {
+    for (flags, named) in [
+        (["demo", "memory", "--size", "100000TiB"], "lower --size"),
+        (["demo", "failover", "--nodes", "5"], "--nodes"),
+    ] {
+        let output = TestDir::new().run(&flags);
+        assert!(
+            output.code == 2 && output.stderr.contains(named),
+            "{output:?}"
+        );
+    }
+}
