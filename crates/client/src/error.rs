@@ -23,7 +23,7 @@ pub struct Error {
 pub enum ErrorKind {
     /// The server responded with an error.
     Api(Box<Problem>),
-    /// Connecting failed. The request was not executed.
+    /// Connecting failed, or the connection closed before the request was sent. The request was not executed.
     Unreachable,
     /// TLS failed: the server does not use TLS, its certificate is not trusted, or it rejected the client certificate.
     /// The request was not executed, and retrying does not help.

@@ -17,7 +17,7 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, SERVER};
 use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
-use hyper_util::client::legacy::Client as Pool;
+use hyper_util::client::legacy::{Client as Pool, Error as PoolError};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 use crate::error::{Error, ErrorKind, Result};
@@ -240,24 +240,30 @@ async fn send(
     let request = request
         .body(Full::new(call.body.clone()))
         .map_err(|e| AttemptError::from(Error::new(ErrorKind::Usage, e)))?;
-    pool.request(request).await.map_err(|e| {
-        if let Some(detail) = tls_failure(&e, e.is_connect()) {
-            return AttemptError::from(Error::new(ErrorKind::Tls, detail));
-        }
-        let detail = match e.source().filter(|_| e.is_connect()) {
-            Some(cause) => format!("{base}: {}", chain(cause)),
-            None => format!("{base}: {}", chain(&e)),
-        };
-        let hyper_error = e.source().and_then(|e| e.downcast_ref::<hyper::Error>());
-        AttemptError::from(if e.is_connect() {
-            Error::new(ErrorKind::Unreachable, detail)
-        } else if hyper_error.is_some_and(hyper::Error::is_parse) {
-            let detail = format!("the port may belong to another protocol: {detail}");
-            Error::new(ErrorKind::Protocol, detail)
-        } else {
-            Error::new(ErrorKind::Unknown, detail)
-        })
-    })
+    let sent = pool.request(request).await;
+    sent.map_err(|error| connection_error(base, &error).into())
+}
+
+/// Converts the failure of a connection. The outcome is unknown only if the connection has taken the request.
+fn connection_error(base: &str, error: &PoolError) -> Error {
+    if let Some(detail) = tls_failure(error, error.is_connect()) {
+        return Error::new(ErrorKind::Tls, detail);
+    }
+    let detail = match error.source().filter(|_| error.is_connect()) {
+        Some(cause) => format!("{base}: {}", chain(cause)),
+        None => format!("{base}: {}", chain(error)),
+    };
+    let cause = error.source().and_then(|it| it.downcast_ref());
+    if cause.is_some_and(hyper::Error::is_parse) {
+        let detail = format!("the port may belong to another protocol: {detail}");
+        return Error::new(ErrorKind::Protocol, detail);
+    }
+    let had_connection = error.connect_info().is_some();
+    // hyper cancels only a request that it has not begun to write.
+    if !had_connection || cause.is_some_and(hyper::Error::is_canceled) {
+        return Error::new(ErrorKind::Unreachable, detail);
+    }
+    Error::new(ErrorKind::Unknown, detail)
 }
 
 /// Turns a response with an error status into an error.

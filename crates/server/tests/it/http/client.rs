@@ -187,6 +187,39 @@ const OUTCOME_UNKNOWN: &str = concat!(
     r#"{"type":"","title":"","status":500,"detail":"perhaps","code":"outcome_unknown"}"#
 );
 
+/// Polls `call` once, and then lets its connection run. Returns its result if it has ended.
+async fn step<T>(call: impl Future<Output = T>) -> Option<T> {
+    let result = tokio::select! {
+        biased;
+        result = call => Some(result),
+        () = std::future::ready(()) => None,
+    };
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    result
+}
+
+#[tokio::test]
+async fn only_a_write_that_was_sent_has_an_unknown_outcome() {
+    for steps_before_close in 1..6 {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let client = Client::builder(&address).retries(0).build().unwrap();
+        let mut put = std::pin::pin!(client.put("a", "x"));
+        for _ in 0..steps_before_close {
+            assert!(step(&mut put).await.is_none());
+        }
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.shutdown().await.unwrap();
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        let error = put.await.unwrap_err();
+        if stream.read_to_end(&mut Vec::new()).await.unwrap() == 0 {
+            assert!(matches!(error.kind, ErrorKind::Unreachable), "{error}");
+        } else {
+            assert!(matches!(error.kind, ErrorKind::Unknown), "{error}");
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn only_safe_requests_are_retried() {
     // The server rejects the request with `Retry-After`: even writes are retried.
