@@ -20,8 +20,9 @@ use firn_io::codec::{Reader, put_u32, put_u64};
 use firn_io::fs::{Fs, OpenMode};
 use parking_lot::Mutex;
 
-const FILE: &str = "LAG";
-const MAGIC: &[u8; 8] = b"FIRN-LAG";
+/// The name of the file with the offset of cluster time.
+pub const FILE: &str = "LAG";
+pub(crate) const MAGIC: &[u8; 8] = b"FIRN-LAG";
 const VERSION: u32 = 1;
 /// The file is rewritten when the offset grows by more than `MIN_CHANGE_MS`, or shrinks by more than both
 /// `MIN_CHANGE_MS` and 1/`SHRINK_DIVISOR` of its value.

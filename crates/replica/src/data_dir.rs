@@ -49,6 +49,7 @@ use firn_io::fs::scratch::ScratchDir;
 use firn_io::fs::{Fs, OpenMode};
 use firn_io::rng::Entropy;
 
+use crate::clock_offset;
 use crate::error::{Error, Result};
 use crate::types::{LogId, NodeId};
 
@@ -61,8 +62,11 @@ pub(crate) const READY: &str = "ready";
 /// Where the log of an adopted database is moved before it is removed.
 pub(crate) const RETIRED_WAL_DIR: &str = "wal.gone";
 /// Files that a node overwrites, also with `.tmp` appended, and their magic numbers.
-const OVERWRITTEN: [(&str, &[u8]); 3] =
-    [(HOME, MAGIC), ("PEERS", b"FIRNSEEN"), ("LAG", b"FIRN-LAG")];
+const OVERWRITTEN: [(&str, &[u8]); 3] = [
+    (HOME, MAGIC),
+    ("PEERS", b"FIRNSEEN"),
+    (clock_offset::FILE, clock_offset::MAGIC),
+];
 const MAGIC: &[u8; 8] = b"FIRNHOME";
 const VERSION: u32 = 3;
 const VERSION_WITHOUT_FORMAT: u32 = 2;

@@ -96,6 +96,7 @@ pub mod transport;
 pub mod types;
 pub mod wire;
 
+pub use crate::clock_offset::FILE as LAG_FILE;
 pub use crate::command::Write;
 pub use crate::error::{Error, Result};
 pub use crate::node::{DiskHealth, Node, NodeEnv, NodeOptions, NodeStats, NodeThread, Timing};

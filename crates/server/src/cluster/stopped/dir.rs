@@ -8,10 +8,7 @@ use firn_engine::filenames;
 use firn_io::Env;
 use firn_io::fs::FileLock;
 use firn_replica::data_dir::DataDir;
-use firn_replica::{Error, Result};
-
-/// The file in which a node saves how far cluster time is behind its wall clock.
-pub(super) const LAG_FILE: &str = "LAG";
+use firn_replica::{Error, LAG_FILE, Result};
 
 /// What a directory says about its node.
 #[derive(Debug)]

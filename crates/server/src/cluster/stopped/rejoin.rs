@@ -19,12 +19,12 @@ use firn_engine::directory::has_own_magic;
 use firn_engine::{Options, filenames};
 use firn_io::Env;
 use firn_replica::data_dir::DataDir;
-use firn_replica::{Error, Result};
+use firn_replica::{Error, LAG_FILE, Result};
 use firn_service::data_time;
 
 use crate::cluster::SPOOL_DIR;
 use crate::cluster::stopped::copy::{NodeCopy, failed};
-use crate::cluster::stopped::dir::{LAG_FILE, NodeDir, in_use, lock, open_to_leave};
+use crate::cluster::stopped::dir::{NodeDir, in_use, lock, open_to_leave};
 use crate::offline::core_of;
 
 /// What a node has in its directory besides its states and tables. The log is last, because a directory that has it but
