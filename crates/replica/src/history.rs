@@ -34,6 +34,13 @@ pub(crate) fn exclude_each_other(a: LogId, b: LogId) -> bool {
     a.index <= b.index && a.term > b.term || b.index <= a.index && b.term > a.term
 }
 
+/// Whether `voters` still have a quorum when a quorum of `other_voters` has left them for another history. That is
+/// never true in both directions.
+pub fn outnumber(voters: u64, other_voters: u64) -> bool {
+    let quorum = |voters: u64| voters / 2 + 1;
+    voters.saturating_sub(quorum(other_voters)) >= quorum(voters)
+}
+
 impl LogSample {
     fn commit_index(&self) -> Option<u64> {
         self.committed.iter().map(|id| id.index).max()

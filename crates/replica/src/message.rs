@@ -70,6 +70,8 @@ const KIND_LOG_SAMPLE: u8 = 18;
 const KIND_DIGEST: u8 = 19;
 /// The kind of [`Request::Comparison`] and of its answer.
 const KIND_COMPARISON: u8 = 20;
+/// The kind of [`Request::VoterCount`] and of its answer.
+const KIND_VOTER_COUNT: u8 = 25;
 
 /// What a node tells the leader about its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -239,6 +241,8 @@ pub enum Request {
     Ping,
     /// Asks for a sample of the receiver's log, with the entries up to each of these indexes.
     LogSample(Vec<u64>),
+    /// Asks the leader of another history how many voters it has. Older builds refuse it as malformed.
+    VoterCount,
     /// Asks for a digest of the receiver's contents.
     Digest(DigestRequest),
     /// Tells the state of the comparison of replicas.
@@ -353,6 +357,8 @@ pub enum Response {
     Ping(Bytes),
     /// Response to [`Request::LogSample`].
     LogSample(LogSample),
+    /// Response to [`Request::VoterCount`].
+    VoterCount(u64),
     /// Response to [`Request::Digest`]. `None` if the responder has missed the marker, or cannot read the range.
     Digest(Option<Digest>),
     /// Response to [`Request::Comparison`].
@@ -602,6 +608,7 @@ impl Request {
                 out
             }
             Self::Ping => begin(KIND_PING),
+            Self::VoterCount => begin(KIND_VOTER_COUNT),
             Self::LogSample(indexes) => with_body(KIND_LOG_SAMPLE, indexes),
             Self::Digest(request) => with_body(KIND_DIGEST, request),
             Self::Comparison(state) => with_body(KIND_COMPARISON, state),
@@ -776,6 +783,7 @@ impl Request {
             14 => decode_all(WHAT, body, |r| Some(Self::Time(get_time(r)?))),
             12 => decode_all(WHAT, body, |r| r.varint_u64().map(Self::DiskSpace)),
             KIND_PING => decode_all(WHAT, body, |_| Some(Self::Ping)),
+            KIND_VOTER_COUNT => decode_all(WHAT, body, |_| Some(Self::VoterCount)),
             KIND_DISK_HEALTH => decode_all(WHAT, body, |r| {
                 get_option(r, get_micros).map(Self::DiskHealth)
             }),
@@ -957,6 +965,7 @@ impl Response {
                 out
             }
             Self::LogSample(sample) => with_body(KIND_LOG_SAMPLE, sample),
+            Self::VoterCount(count) => with_body(KIND_VOTER_COUNT, count),
             Self::Digest(digest) => with_body(KIND_DIGEST, digest),
             Self::Comparison => begin(KIND_COMPARISON),
             Self::Ping(bytes) => {
@@ -1045,6 +1054,7 @@ impl Response {
                     declines_lead: get_bool(r)?,
                 }),
                 KIND_LOG_SAMPLE => Self::LogSample(get_body(r)?),
+                KIND_VOTER_COUNT => Self::VoterCount(get_body(r)?),
                 KIND_DIGEST => Self::Digest(get_body(r)?),
                 KIND_COMPARISON => Self::Comparison,
                 KIND_PING => Self::Ping(Bytes::copy_from_slice(r.take(r.remaining())?)),
@@ -1158,6 +1168,7 @@ mod tests {
             of(any::<u64>()).prop_map(Request::Time),
             any::<u64>().prop_map(Request::DiskSpace),
             Just(Request::Ping),
+            Just(Request::VoterCount),
             vec(any::<u64>(), 0..3).prop_map(Request::LogSample),
             any::<Option<u64>>().prop_map(|it| Request::DiskHealth(it.map(Duration::from_micros))),
             vec(any::<u8>(), 0..20).prop_map(|bytes| Request::Forward(bytes.into())),
@@ -1235,6 +1246,7 @@ mod tests {
             (any::<u64>(), of(any::<u64>()))
                 .prop_map(|(wall_ms, time_ms)| Response::Time { wall_ms, time_ms }),
             any::<u64>().prop_map(Response::DiskSpace),
+            any::<u64>().prop_map(Response::VoterCount),
             any::<(u64, bool, bool, Option<u64>, bool)>().prop_map(
                 |(micros, is_sick, is_stalled, rate, declines_lead)| {
                     Response::DiskHealth(DiskReport {
@@ -1346,6 +1358,8 @@ mod tests {
         let want = [1, 12, 0, 0, 0, 0, 0xac, 2];
         assert_eq!(Request::DiskSpace(300).encode(), want);
         assert_eq!(Response::DiskSpace(300).encode(), want);
+        assert_eq!(Request::VoterCount.encode(), [1, 25, 0, 0, 0, 0]);
+        assert_eq!(Response::VoterCount(3).encode(), [1, 25, 0, 0, 0, 0, 3]);
     }
 
     /// Decodes the fuzz seeds, which were written from `docs/file-format.md` without using the encoders.

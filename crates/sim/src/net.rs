@@ -59,6 +59,7 @@ fn introduced_in(request: &Request) -> u16 {
         Request::DiskSpace(_) => 2,
         Request::DiskHealth(_)
         | Request::LogSample(_)
+        | Request::VoterCount
         | Request::Digest(_)
         | Request::Comparison(_) => formats::NEWEST,
         Request::VouchedReadIndex { .. } => formats::NEWEST,

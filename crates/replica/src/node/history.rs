@@ -11,7 +11,8 @@
 //! 3. **A node that has diverged answers no request and changes nothing,** because it may have the only copy of
 //!    acknowledged writes.
 //! 4. **Only a leader that has a quorum, or this node's vote, stops it.** Any other leader of another history is
-//!    refused, and is the one that stops.
+//!    refused, and is the one that stops. So is a leader whose voters this node's [`outnumber`], as in a copy from
+//!    before the cluster grew.
 //!
 //! A leader that runs an earlier release, or that cannot be asked, is checked only by the first rule.
 
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, Result};
-use crate::history::{LogSample, exclude_each_other};
+use crate::history::{LogSample, exclude_each_other, outnumber};
 use crate::message::{AppendRequest, Refusal, Request, Response};
 use crate::node::{Inner, Node};
 use crate::tasks::join_all;
@@ -166,26 +167,27 @@ impl Inner {
             return Ok(());
         }
         let is_known = self.confirmed_leader() == Some(leader) || self.log.bounds().1.is_none();
-        if (is_known || self.compare_with_leader(leader).await?) && !is_deposed() {
-            self.confirm(leader);
-        }
-        let Some(committed) = self.last_committed() else {
-            return Ok(());
-        };
+        let may_follow = is_known || self.compare_with_leader(leader).await?;
         if is_deposed() {
             return Ok(());
         }
-        let replaces_committed = |id: LogId| {
-            exclude_each_other(committed, id)
-                || id.index < committed.index
-                    && self.log.id_at(id.index).is_some_and(|own| own != id)
-                    && !self.is_log_superseded()
-        };
-        if ids.any(replaces_committed) {
-            let others = format!("the leader, node {}, has", leader.node);
-            return Err(self.diverge_at(committed, &others));
+        if let Some(committed) = self.last_committed()
+            && ids.any(|id| self.replaces_committed(id, committed))
+        {
+            return Err(Box::pin(self.stop_or_refuse(leader, committed)).await);
+        }
+        if may_follow {
+            self.confirm(leader);
         }
         Ok(())
+    }
+
+    /// Whether a log with the entry `id` lacks one of this node's entries up to `committed`.
+    fn replaces_committed(&self, id: LogId, committed: LogId) -> bool {
+        exclude_each_other(committed, id)
+            || id.index < committed.index
+                && self.log.id_at(id.index).is_some_and(|own| own != id)
+                && !self.is_log_superseded()
     }
 
     /// The last committed entry that this node has once it has taken `request`. Raft would remember a commit beyond
@@ -238,35 +240,50 @@ impl Inner {
             vote.is_some_and(|vote| Some(vote.term) == other.leader_term && !vote.committed);
         // If only a hash differs, the new leader's own copy of the entry may be the faulty one.
         if other.has_quorum || has_own_vote && missing.is_some() {
-            return Err(self.diverge_at(entry, &format!("the leader, node {}, has", leader.node)));
+            return Err(self.stop_or_refuse(leader, entry).await);
         }
-        Err(Error::Failed("this node has another history".into()))
+        Err(another_history())
+    }
+
+    pub(super) fn voter_count(&self) -> u64 {
+        self.status().voters().len() as u64
+    }
+
+    /// Stops this node because `leader` has gone on without `entry`, unless its own voters may still have a quorum.
+    async fn stop_or_refuse(&self, leader: Vote, entry: LogId) -> Error {
+        self.history
+            .confirmed
+            .lock()
+            .take_if(|(vote, _)| *vote == leader);
+        let must_stop = match self.ask_member(leader.node, Request::VoterCount).await {
+            Some(Response::VoterCount(count)) => !outnumber(self.voter_count(), count),
+            Some(Response::Refused(Refusal::Malformed(_))) => true,
+            // A member is asked again at its next message. No other leader can be asked.
+            _ => !self.status().membership.nodes.contains_key(&leader.node),
+        };
+        if must_stop {
+            return self.diverge_at(entry, &format!("the leader, node {}, has", leader.node));
+        }
+        another_history()
+    }
+
+    async fn ask_member(&self, id: NodeId, request: Request) -> Option<Response> {
+        let address = self.status().membership.nodes.remove(&id)?.address;
+        let peer = Peer { id, address };
+        let time_limit = self.options.timing.election_max;
+        let transport = &self.node_env.transport;
+        let call = transport.call(&peer, Class::Urgent, request.encode().into(), time_limit);
+        Response::decode(&call.await.ok()?).ok()
     }
 
     async fn ask_for_sample(self: &Arc<Self>, id: NodeId) -> Answer {
-        let Some(member) = self.status().membership.nodes.remove(&id) else {
-            return Answer::None;
-        };
         let mut own = self.log_ends();
         let ends = own.committed.last().into_iter().chain(&own.last);
         let mut indexes: Vec<u64> = ends.map(|id| id.index).collect();
         indexes.dedup();
-        let peer = Peer {
-            id,
-            address: member.address,
-        };
-        let request = Request::LogSample(indexes).encode().into();
-        let time_limit = self.options.timing.election_max;
-        let transport = &self.node_env.transport;
-        let Ok(answer) = transport
-            .call(&peer, Class::Urgent, request, time_limit)
-            .await
-        else {
-            return Answer::None;
-        };
-        let other = match Response::decode(&answer) {
-            Ok(Response::LogSample(other)) => other,
-            Ok(Response::Refused(Refusal::Malformed(_))) => return Answer::OlderRelease,
+        let other = match self.ask_member(id, Request::LogSample(indexes)).await {
+            Some(Response::LogSample(other)) => other,
+            Some(Response::Refused(Refusal::Malformed(_))) => return Answer::OlderRelease,
             _ => return Answer::None,
         };
         let deadline = self.read_deadline();
@@ -372,6 +389,10 @@ impl Inner {
         };
         self.history.voters.lock().insert(id, relation);
     }
+}
+
+fn another_history() -> Error {
+    Error::Failed("this node has another history".into())
 }
 
 fn command_of(entry: &Entry) -> &[u8] {

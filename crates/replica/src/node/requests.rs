@@ -108,6 +108,7 @@ impl Inner {
             Request::DiskHealth(reference) => self.handle_disk_query(reference),
             Request::Ping => self.handle_ping(),
             Request::LogSample(indexes) => self.handle_log_sample(&indexes).await,
+            Request::VoterCount => Response::VoterCount(self.voter_count()),
             Request::Digest(request) => Response::Digest(self.digest(request).await),
             Request::Comparison(state) => self.handle_comparison(state),
             Request::Forward(call) => self.handle_forwarded_call(call).await,

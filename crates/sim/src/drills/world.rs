@@ -7,6 +7,7 @@ use std::sync::Arc;
 use firn_cluster::progress::Voting;
 use firn_cluster::{ClusterId, Decision, Evidence, Settings, State, StateFile, Verdict, decide};
 use firn_io::fs::mem::{CrashMode, MemFs};
+use firn_replica::history::outnumber;
 use firn_replica::shard::ShardId;
 use firn_replica::{Member, Membership, NodeId};
 
@@ -53,6 +54,10 @@ impl Data {
 
     pub(super) fn index(&self) -> u64 {
         self.log.len() as u64
+    }
+
+    fn voter_count(&self) -> u64 {
+        self.membership.voters[0].len() as u64
     }
 
     /// The member at `host`.
@@ -260,14 +265,17 @@ impl World {
                 continue;
             }
             let log = self.running[&host].dir.data.log.clone();
+            let voters = self.running[&host].dir.data.voter_count();
             for peer in self.peers(host).into_iter().chain([host]) {
                 let process = self.process(peer);
-                if process.decision.voting == Voting::Suspended || process.leader.is_some() {
+                let own_voters = process.dir.data.voter_count();
+                let keeps_leader = process.leader.is_some() && !outnumber(voters, own_voters);
+                if process.decision.voting == Voting::Suspended || keeps_leader {
                     continue;
                 }
                 if log.starts_with(&process.dir.data.log) {
                     process.leader = Some(host);
-                } else {
+                } else if !outnumber(own_voters, voters) {
                     process.evidence.divergence = Some("the leader has another history".into());
                 }
             }

@@ -10,12 +10,12 @@ use firn_replica::command::CommandBuilder;
 use firn_replica::comparison::{Absence, ComparisonState};
 use firn_replica::message::{AppendRequest, Request};
 use firn_replica::types::{Entry, Payload, Vote};
-use firn_replica::{LogId, Node, NodeId, ReadLevel, Replicator, Write};
+use firn_replica::{LogId, MemberChange, Node, NodeId, ReadLevel, Replicator, Write};
 use firn_sim::clock::EPOCH_MS;
-use firn_sim::cluster::{Cluster, Settings, put};
+use firn_sim::cluster::{Cluster, Settings, member, put};
 use tokio::time::sleep;
 
-use crate::scenarios::{booted, booted_with, fill, follower_of, simulate};
+use crate::scenarios::{booted, booted_with, change, fill, follower_of, simulate};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -143,6 +143,92 @@ fn a_node_with_another_history_is_not_overwritten_by_a_snapshot() {
         assert!(returned.divergence().is_some());
         assert!(returned.db().get(b"lost through 1").unwrap().is_some());
     });
+}
+
+/// Restores a quorum of the voters up to `old_voters`, from before the other nodes voted, and lets it go on alone.
+async fn restore_former_quorum(seed: u64, old_voters: u64, nodes: u64) {
+    let mut rng = Rng::new(seed);
+    let (mut cluster, _) = booted(seed, old_voters).await;
+    let later = BTreeSet::from_iter(old_voters + 1..=nodes);
+    let leader = cluster.node(cluster.leader().unwrap());
+    let restored = BTreeSet::from_iter(1..=old_voters / 2 + 1);
+    let copy_disks = |cluster: &Cluster| {
+        let copy = |&id| (id, cluster.machines[&id].disk.fork());
+        Vec::from_iter(restored.iter().map(copy))
+    };
+    let mut copies = copy_disks(&cluster);
+    for &id in &later {
+        cluster.add_machine(id);
+        cluster.start(id).await.unwrap();
+        change(&leader, MemberChange::AddLearner(id, member(id))).await;
+    }
+    sleep(SECOND).await;
+    if !rng.one_in(3) {
+        copies = copy_disks(&cluster);
+    }
+    change(&leader, MemberChange::Promote(later)).await;
+    drop(leader);
+    let acknowledged = write_everywhere(&cluster, "real").await;
+    cluster.partition(&restored);
+    for (id, copy) in copies {
+        cluster.kill(id, None);
+        cluster.machines.get_mut(&id).unwrap().disk = copy;
+    }
+    // Each start raises the term, so either side may have the higher one.
+    for _ in 0..rng.between(1, 4) {
+        for &id in &restored {
+            cluster.kill(id, None);
+            cluster.start(id).await.unwrap();
+        }
+        sleep(3 * SECOND).await;
+    }
+    cluster
+        .node(1)
+        .propose(put(b"fork", b"v", None))
+        .await
+        .unwrap();
+    let healthy = Vec::from_iter((1..=nodes).filter(|id| !restored.contains(id)));
+    if rng.one_in(2) {
+        for &id in &healthy {
+            cluster.kill(id, None);
+            cluster.start(id).await.unwrap();
+        }
+    }
+    if rng.one_in(2) {
+        // At first, only the messages of the restored nodes arrive.
+        for &from in &restored {
+            for &to in &healthy {
+                cluster.net.unblock(from, to);
+            }
+        }
+        sleep(5 * SECOND).await;
+    }
+    cluster.net.unblock_all();
+    sleep(10 * SECOND).await;
+
+    for id in healthy {
+        let node = cluster.node(id);
+        assert_eq!(node.divergence(), None, "seed {seed}, node {id}");
+        node.propose(put(b"later", b"v", None)).await.unwrap();
+        let db = node.read_barrier(ReadLevel::Linearizable).await.unwrap().db;
+        assert!(db.get(b"fork").unwrap().is_none(), "seed {seed}");
+        let is_kept = |key: &String| db.get(key.as_bytes()).unwrap().is_some();
+        assert!(acknowledged.iter().all(is_kept), "seed {seed}");
+    }
+    for id in restored {
+        let node = cluster.node(id);
+        assert!(node.divergence().is_some(), "seed {seed}, node {id}");
+    }
+    assert!(cluster.node(1).db().get(b"fork").unwrap().is_some());
+}
+
+#[test]
+fn a_restored_quorum_of_fewer_voters_does_not_stop_the_voters_of_today() {
+    let seeds = std::env::var("RESTORE_SEEDS").map_or(6, |count| count.parse().unwrap());
+    for seed in 0..seeds {
+        simulate(restore_former_quorum(seed, 1, 3));
+        simulate(restore_former_quorum(seed, 3, 5));
+    }
 }
 
 /// Makes `victim` apply `forged` in place of `write`, as a fault in its memory would.
