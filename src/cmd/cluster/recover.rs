@@ -23,7 +23,7 @@ pub(crate) struct RecoverArgs {
     /// Data directory; it must not be in use by a server
     #[arg(long, value_name = "DIR", value_parser = path())]
     data_dir: PathBuf,
-    /// Do nothing unless the directory belongs to the cluster with this ID; for scripts that may run again
+    /// Do nothing unless the directory belongs to the cluster with this ID or cluster_id; for scripts that may run again
     #[arg(long, value_name = "ID", value_parser = parse_cluster_id)]
     if_cluster: Option<ClusterId>,
     #[command(flatten)]
@@ -50,7 +50,7 @@ pub(super) fn run(args: &RecoverArgs) -> Result<()> {
         .unwrap_or_default();
     if let Some(wanted) = args.if_cluster
         && !survivor
-            .is_some_and(|it| it.cluster == wanted || state.is_fenced_as(Reason::Unfinished))
+            .is_some_and(|it| wanted.accepts(it.cluster) || state.is_fenced_as(Reason::Unfinished))
     {
         let found = survivor.map_or("no cluster".into(), |it| format!("cluster {}", it.cluster));
         note(format_args!(
