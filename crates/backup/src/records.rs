@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use firn_engine::{Db, Error as EngineError, SeqNo, WriteBatch, WriteOptions};
 use firn_io::Env;
 use firn_io::codec::{Reader, put_u8, put_u64};
+use firn_io::rng::mix;
 
 use crate::error::{Error, Result};
 use crate::names;
@@ -75,7 +76,7 @@ impl RecordStore for Db {
     }
 }
 
-/// The random ID of a store.
+/// The ID of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoreId(pub u64);
 
@@ -231,6 +232,16 @@ impl Home {
         }
     }
 
+    /// The first ID of a store at this home. A cluster's follows from its own ID, because the copy of a stopped node
+    /// needs it too, and cannot write to the cluster.
+    fn first_store_id(&self, env: &Env) -> StoreId {
+        let cluster = self.name.strip_prefix(CLUSTER_HOME);
+        match cluster.and_then(|id| u64::from_str_radix(id, 16).ok()) {
+            Some(cluster) => StoreId(mix(cluster).max(1)),
+            None => StoreId::random(env),
+        }
+    }
+
     /// Whether a store that recorded `recorded` as its home is still there.
     pub(crate) fn is(&self, recorded: &str) -> bool {
         self.name == recorded || self.former.as_deref() == Some(recorded)
@@ -289,7 +300,7 @@ pub fn ensure_identity(
         .unwrap_or_default();
     let origin = read_identity(&db, ORIGIN)?.map(|(origin, _)| origin);
     let identity = Identity {
-        id: StoreId::random(env),
+        id: home.first_store_id(env),
         created_ms: env.clock.unix_ms(),
         ..origin.unwrap_or(Identity {
             parent_version,
@@ -320,8 +331,12 @@ pub(crate) fn renew_identity(
     home: &Home,
     (parent, parent_version): (StoreId, SeqNo),
 ) -> Result<Identity> {
+    let id = match identity(&store.db(), home)? {
+        Some(_) => StoreId::random(env),
+        None => home.first_store_id(env),
+    };
     let identity = Identity {
-        id: StoreId::random(env),
+        id,
         created_ms: env.clock.unix_ms(),
         parent,
         parent_version,

@@ -300,7 +300,7 @@ fn a_new_shard_does_not_fence_the_node_that_adds_it() {
 fn clusters_with_one_setting_have_ids_of_their_own() {
     let test_dir = TestDir::new();
     let setting = "--cluster-id=0123456789abcdef";
-    let [first, second] =
+    let [mut first, second] =
         ["first", "second"].map(|name| start(&test_dir, name, &[setting, "--init-cluster"]));
     let id = |node: &Node| node.json("/v1/cluster")["cluster"].clone();
     assert_ne!(id(&first), id(&second));
@@ -319,6 +319,41 @@ fn clusters_with_one_setting_have_ids_of_their_own() {
         joiner.wait_until_ready();
         assert_eq!(id(&joiner), id(&second));
     }
+
+    // A script knows only the setting, and may run again.
+    first.stop();
+    let recover = "cluster recover --data-dir first --if-cluster 0123456789abcdef --yes";
+    for is_repeated in [false, true] {
+        let output = firn(&test_dir, recover);
+        assert_eq!(output.stderr.contains("nothing was changed"), is_repeated);
+        output.ok();
+    }
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn a_cluster_is_one_store_before_its_first_backup() {
+    let test_dir = TestDir::new();
+    let run = |line: &str| firn(&test_dir, line);
+    let mut original = start(&test_dir, "original", &["--init-cluster"]);
+    for value in ["1", "2"] {
+        original.put("a", value.as_bytes());
+        original.stop();
+        run(&format!("cluster clone --data-dir original clone{value}")).ok();
+        run("backup b --data-dir original").ok();
+        run(&format!("restore b restored{value}")).ok();
+        let restored = run(&format!("get a --data-dir restored{value}")).ok();
+        assert_eq!(restored, value.as_bytes());
+        original.start();
+        original.wait_until_ready();
+    }
+    original.put("a", b"3");
+    for destination in ["b", "other"] {
+        run(&format!("backup {destination} --server {}", original.http)).ok();
+        run(&format!("backup {destination} --data-dir clone1")).says(2, "is a clone of store");
+    }
+    run("restore b last").ok();
+    assert_eq!(run("get a --data-dir last").ok(), b"3");
 }
 
 #[test]
