@@ -33,11 +33,7 @@ fn nodes_that_are_started_together_are_one_cluster() {
     let page = nodes[0].wait_for_readyz_text(&format!("waiting for: {third}"));
     assert!(!page.contains(&nodes[1].http), "{page}");
     nodes[1].wait_for_readyz_text(&third);
-    assert!(
-        nodes[0].log_text().contains(&third),
-        "{}",
-        nodes[0].log_text()
-    );
+    nodes[0].wait_for_log_text(&third);
     let refused = nodes[0].request("PUT", "/v1/keys/a", b"lost");
     assert_eq!(refused.status, 503);
     assert_eq!(nodes[0].request("GET", "/livez", b"").status, 200);
@@ -105,11 +101,8 @@ fn a_removed_node_reports_its_removal() {
     nodes[2].start();
     let page = nodes[2].wait_for_readyz_text("was removed from the cluster");
     assert!(page.contains("firn cluster rejoin"), "{page}");
-    let log_text = nodes[2].log_text();
-    assert!(
-        log_text.contains("ERROR") && log_text.contains("was removed"),
-        "{log_text}"
-    );
+    nodes[2].wait_for_log_text("ERROR");
+    nodes[2].wait_for_log_text("was removed");
     // With a new directory, the node becomes a voter again by itself.
     nodes[2].kill();
     std::fs::remove_dir_all(&nodes[2].dir).unwrap();

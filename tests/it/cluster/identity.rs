@@ -231,7 +231,7 @@ fn a_lone_node_that_keeps_a_wildcard_address_warns() {
     node.flags(&["--init-cluster", "--advertise-peer", &wildcard]);
     node.start_listening(&[]);
     let warning = format!("lists this node at {wildcard}, where no other machine reaches it");
-    assert_contains(&node.log_text(), &warning);
+    node.wait_for_log_text(&warning);
 }
 
 #[test]

@@ -203,6 +203,14 @@ impl Node {
         });
     }
 
+    /// Waits until the log contains `part`. A thread of its own writes that, so it may lag behind a reply.
+    #[track_caller]
+    pub fn wait_for_log_text(&self, part: &str) {
+        until(&format!("the log does not contain {part:?}"), || {
+            self.log_text().contains(part).then_some(())
+        });
+    }
+
     /// Waits until the body of `/readyz` contains `part`, and returns the body.
     #[track_caller]
     pub fn wait_for_readyz_text(&self, part: &str) -> String {
