@@ -69,6 +69,10 @@ pub(crate) fn create(context: &mut Context, args: Args<'_>) -> CommandResult {
     if definitions.find(&index.namespace, &index.name).is_some() {
         return Err(command_error(EXISTS));
     }
+    // The name hides an equal alias.
+    if let Some(aliased) = definitions.by_alias(&index.namespace, &index.name) {
+        aliased.require(&context.ns, Right::Write)?;
+    }
     // A cluster has legacy indexes until its operator upgrades it.
     if !context.store().is_node() || index.schema.language != Language::ENGLISH {
         context.require_format_version(formats::GENERATIONS)?;

@@ -169,6 +169,7 @@ async fn a_user_needs_permissions_on_every_prefix_of_an_index() {
         "FT.CREATE own PREFIX 1 z SCHEMA g TAG",
         "HSET a0 g t",
         "HSET z0 g t",
+        "FT.ALIASADD everything i",
     ] {
         run(&mut resp, line).await;
     }
@@ -192,6 +193,16 @@ async fn a_user_needs_permissions_on_every_prefix_of_an_index() {
             "{line}: {reply:?}"
         );
     }
+    store.create_user("writer", &["write:default/z"]).await;
+    let mut resp = store.resp_as((0, 0), "writer").await;
+    run(&mut resp, "FT.CREATE new PREFIX 1 z SCHEMA g TAG").await;
+    let hiding = resp
+        .line("FT.CREATE everything PREFIX 1 z SCHEMA g TAG")
+        .await;
+    assert!(
+        matches!(&hiding, Reply::Error(text) if text.starts_with("NOPERM")),
+        "{hiding:?}"
+    );
 }
 
 /// A single server gets the same writes. Its replies, with their scores, are those of a scan, as the unit tests show.
