@@ -88,11 +88,13 @@ impl Tokenizer {
         punctuation::separator_len(text)
     }
 
-    /// The length of the word with which `text` begins, with its escapes.
+    /// The length of the word with which `text` begins, with its escapes. Only ASCII can be escaped, because programs
+    /// that escape all punctuation in their queries must find the texts that they have not escaped.
     pub(crate) fn word_len(self, text: &[u8]) -> usize {
         let mut len = 0;
         while len < text.len() && self.separator_len(&text[len..]).is_none() {
-            len += if text[len] == b'\\' { 2 } else { 1 };
+            let is_escape = matches!(text[len..], [b'\\', next, ..] if next.is_ascii());
+            len += if is_escape { 2 } else { 1 };
         }
         len.min(text.len())
     }

@@ -286,7 +286,9 @@ impl Parser<'_> {
     fn parts_of(&mut self, term: &[u8], has_escapes: bool) -> Result<Vec<Option<Vec<u8>>>> {
         let parts = Vec::from_iter(self.schema.tokenizer.parts(term).take(MAX_CLAUSES + 1));
         self.count_words(parts.len())?;
-        if parts.iter().all(|part| part.is_empty()) {
+        // A backslash before a separator stays with the part before it.
+        let is_blank = |part: &&[u8]| part.is_empty() || parts.len() > 1 && *part == b"\\";
+        if parts.iter().all(is_blank) {
             // To leave it out would widen the query.
             return Ok(vec![Some(term.to_vec())]);
         }

@@ -387,6 +387,10 @@ fn a_term_with_typographic_punctuation_is_one_clause_in_both_forms() {
         for (query, expected) in [
             ("@t:O\u{2019}Brien", "a"),
             ("-O\u{2019}Brien", "b"),
+            ("O\\\u{2019}Brien", "a"),
+            ("\"O\\\u{2019}Brien\"", "a"),
+            ("@t:O\\\u{2019}Br*", "a"),
+            ("gpt \\\u{2026}", ""),
             ("gpt\u{2011}4", "a"),
             ("x\\\u{2019}y", "a"),
             ("$name", "a"),
