@@ -87,8 +87,14 @@ pub trait Corpus: Rows {
     /// About how many bytes the rows with a prefix take. With `before`, only those whose rest precedes it.
     fn estimate_bytes(&self, prefix: &[u8], before: Option<&[u8]>) -> Result<u64>;
 
-    /// Scans that together have all keys whose entries may be missing or outdated, except by expiry.
+    /// Scans that together have all keys whose entries may be missing or outdated, except those that have
+    /// expired or have [`Corpus::stale_records`].
     fn unindexed(&self) -> Result<Vec<Box<dyn Scan>>>;
+
+    /// Scans of keys with their records. Such a key has no document, unless [`Corpus::unindexed`] has it too.
+    fn stale_records(&self) -> Result<Vec<Box<dyn Scan>>> {
+        Ok(Vec::new())
+    }
 
     /// What a key holds, unless it is not a document of the index. Of a hash it reads the `fields`, which are in order,
     /// or else all of them. With `fields`, a JSON document may have only what the paths of the schema find.
@@ -99,6 +105,11 @@ pub trait Corpus: Rows {
 
     /// Nothing with a later deadline has expired. In Unix milliseconds.
     fn now_ms(&self) -> u64;
+
+    /// Every key with this deadline or an earlier one has expired. It is not after [`Corpus::now_ms`].
+    fn expired_until_ms(&self) -> u64 {
+        self.now_ms()
+    }
 }
 
 /// Memory that is counted until this is dropped.

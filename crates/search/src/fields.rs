@@ -50,9 +50,11 @@ impl Request<'_> {
             (Source::Distance(at), _) => {
                 distance_of(document, &self.query.distances[*at]).map(print_distance)
             }
-            (Source::Path(path), Content::Json(json)) => self.text_of(&metered(corpus, |meter| {
-                path.select(Value::root(json), meter)
-            })?),
+            (Source::IndexedPath(path) | Source::Path(path), Content::Json(json)) => {
+                self.text_of(&metered(corpus, |meter| {
+                    path.select(Value::root(json), meter)
+                })?)
+            }
             (Source::Field(name), Content::Hash(fields)) => {
                 let field = fields.iter().find(|field| field.name == *name);
                 field.map(|field| field.value.clone())

@@ -32,6 +32,8 @@ pub(crate) enum SortKey {
 #[derive(Debug)]
 pub(crate) enum Source {
     Field(Vec<u8>),
+    /// A path that the schema has too.
+    IndexedPath(Path),
     Path(Path),
     /// A position in [`Query::distances`].
     Distance(usize),
@@ -262,11 +264,12 @@ impl<'a> Request<'a> {
         }
         let attribute = self.schema.find(name).map(|at| &self.schema.attributes[at]);
         let identifier = attribute.map_or(name, |attribute| &attribute.identifier);
+        let mut attributes = self.schema.attributes.iter();
+        let is_indexed = attributes.any(|it| it.identifier == identifier);
         Ok(match self.schema.key_type {
             KeyType::Hash => Some(Source::Field(identifier.to_vec())),
-            KeyType::Json if attribute.is_some() || name.starts_with(b"$") => {
-                Some(Source::Path(parse_path(identifier)?))
-            }
+            KeyType::Json if is_indexed => Some(Source::IndexedPath(parse_path(identifier)?)),
+            KeyType::Json if name.starts_with(b"$") => Some(Source::Path(parse_path(identifier)?)),
             KeyType::Json => None,
         })
     }

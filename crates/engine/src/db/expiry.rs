@@ -34,6 +34,12 @@ impl Db {
         self.core().expiry_horizon.current_ms()
     }
 
+    /// The time by which the reads of this thread judge expiry, in Unix milliseconds. It may be frozen.
+    #[doc(hidden)]
+    pub fn read_time_ms(&self) -> u64 {
+        self.core().expiry_horizon.time_ms()
+    }
+
     /// The horizon, and a version after which no write was checked against an earlier one. Blocks.
     #[doc(hidden)]
     pub fn expiry_horizon_with_version(&self) -> (u64, SeqNo) {

@@ -376,9 +376,6 @@ impl<'a> StoredIndex<'a> {
             unread.remove(span);
         }
         let mut scans = Vec::from_iter(Within::open(&unread, &|span| self.keys_in(span))?);
-        for spans in [&unread, &self.source.excluded] {
-            scans.extend(Within::open(spans, &|span| self.rows.records_in(span))?);
-        }
         scans.push(Box::new(KeyList::new(
             self.marked.iter().cloned().collect(),
         )));
@@ -444,6 +441,16 @@ impl Corpus for StoredIndex<'_> {
         Ok(scans)
     }
 
+    fn stale_records(&self) -> firn_search::Result<Vec<Box<dyn Scan>>> {
+        let mut scans = Vec::new();
+        if let Form::Generation(generation) = &self.form {
+            for spans in [&generation.outdated, &self.source.excluded] {
+                scans.extend(Within::open(spans, &|span| self.rows.records_in(span))?);
+            }
+        }
+        Ok(scans)
+    }
+
     fn read(&self, key: &[u8], fields: Option<&[&[u8]]>) -> firn_search::Result<Option<Content>> {
         let schema = &self.index.schema;
         let mut context = match &self.unfinished {
@@ -481,5 +488,9 @@ impl Corpus for StoredIndex<'_> {
 
     fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    fn expired_until_ms(&self) -> u64 {
+        self.source.db.read_time_ms().min(self.now_ms)
     }
 }

@@ -72,7 +72,7 @@ struct Search<'a, 'r> {
 }
 
 impl<'a> Search<'a, '_> {
-    /// `hidden_entries` are those that the suspects have under the term of the plan, or of the part that it negates.
+    /// `hidden_entries` are those of the visited suspects under the term of the plan, or of the part that it negates.
     fn run(&mut self, hidden_entries: u64) -> Result<()> {
         let Self { request, plan, .. } = *self;
         if let Some(nearest) = request.query.nearest {
@@ -119,6 +119,7 @@ impl<'a> Search<'a, '_> {
         let Some(term) = counted_part(plan).as_term() else {
             return Ok(matches!(plan, Plan::All).then_some(all));
         };
+        let hidden_entries = hidden_entries + self.index.gone_entries(&term)?;
         let mut count = count_of(self.index.corpus, &term)?.checked_sub(hidden_entries);
         if matches!(plan, Plan::Not(_)) {
             count = count.and_then(|count| all.checked_sub(count));
@@ -401,7 +402,7 @@ impl Request<'_> {
         let plan = Plan::of(&self.query.filter, &self.query, corpus)?;
         let counted_term = counted_part(&plan).as_term();
         let mut hidden_entries = 0;
-        let index = Trusted::open(corpus, state, &mut |key, record| {
+        let index = Trusted::open(self.schema, corpus, state, &mut |key, record| {
             if let Some((term, record)) = counted_term.as_ref().zip(record) {
                 hidden_entries += u64::from(record.terms.contains_key(term));
             }
@@ -410,7 +411,7 @@ impl Request<'_> {
         })?;
         let sets = Sets {
             rows: corpus,
-            texts: index.texts(self.schema),
+            texts: index.texts(),
         };
         let is_whole = matches!(share, Share::Whole);
         let mut search = Search {

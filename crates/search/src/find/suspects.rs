@@ -1,45 +1,60 @@
 //! The documents whose records cannot be trusted, and the figures that must be corrected for them.
+//!
+//! A suspect is read, unless it is known to be *gone*. Millions can expire or be deleted at once, so each of those
+//! costs only one step of a scan.
 
 use crate::corpus::Corpus;
 use crate::cursors::{Cursor, set_to_successor};
 use crate::document::Document;
 use crate::error::{Error, Result};
+use crate::find::sets::STEPS_PER_RECORD;
 use crate::find::text::TextReader;
 use crate::hits::Summary;
-use crate::ids::IdSet;
+use crate::ids::{IdSet, positions};
 use crate::legacy;
 use crate::matching::is_word;
 use crate::query::Text;
 use crate::request::Request;
 use crate::schema::Schema;
 use crate::statistics::{Counts, counted_words};
-use crate::stored::lookup::{Numbered, STEPS_PER_ROW};
+use crate::stored::lookup::{
+    Lengths, Numbered, STEPS_PER_ROW, count_of, each_key, each_row, live_among,
+};
 use crate::stored::record::{Record, read_entry};
 use crate::stored::{QUEUES, State};
-use crate::terms::{INVALID, NUMBER_BYTES, OVERSIZED, first_number};
+use crate::terms::{DEADLINE, INVALID, LENGTHS, NUMBER_BYTES, OVERSIZED, first_number};
 
 type VisitSuspect<'a> = &'a mut dyn FnMut(&[u8], Option<&Record>) -> Result<()>;
 
 /// An index without the records of its suspects.
 pub(super) struct Trusted<'a> {
     pub(super) corpus: &'a dyn Corpus,
+    schema: &'a Schema,
     /// Its totals lack those records.
     pub(super) state: State,
     /// Their IDs.
     pub(super) hidden: IdSet<'a>,
+    /// Those among them that are gone.
+    gone: IdSet<'a>,
+    /// The IDs whose keys have been looked at. Those that are not hidden have proved unchanged.
+    examined: IdSet<'a>,
 }
 
 impl<'a> Trusted<'a> {
-    /// Visits each suspect once, with its record.
+    /// Visits each suspect that is not known to be gone once, with its record.
     pub(super) fn open(
+        schema: &'a Schema,
         corpus: &'a dyn Corpus,
         state: &[u8],
         visit: VisitSuspect<'_>,
     ) -> Result<Self> {
         let mut index = Self {
             corpus,
+            schema,
             state: State::decode(state)?,
             hidden: IdSet::new(corpus),
+            gone: IdSet::new(corpus),
+            examined: IdSet::new(corpus),
         };
         let mut scans = corpus.unindexed()?;
         if index.state.oversized > 0 {
@@ -49,39 +64,123 @@ impl<'a> Trusted<'a> {
         let mut from = Vec::new();
         keys.advance(&from, corpus)?;
         while let Some(key) = keys.key() {
-            index.hide(key, visit)?;
+            index.examine(key, visit)?;
             set_to_successor(&mut from, key);
             keys.advance(&from, corpus)?;
         }
+        for mut records in corpus.stale_records()? {
+            while records.next()? {
+                corpus.spend(1)?;
+                index.gone.insert(read_entry(records.value())?.0)?;
+            }
+        }
+        index.examine_deadlines(visit)?;
+        index.hide_gone()?;
+        Ok(index)
+    }
+
+    fn examine_deadlines(&mut self, visit: VisitSuspect<'_>) -> Result<()> {
+        let corpus = self.corpus;
         let now_ms = corpus.now_ms();
-        for (queue, floor_ms) in QUEUES.into_iter().zip(index.state.floors_ms) {
+        let expired_until_ms = corpus.expired_until_ms();
+        for (queue, floor_ms) in QUEUES.into_iter().zip(self.state.floors_ms) {
             if floor_ms > now_ms {
                 continue;
             }
             let mut scan = Numbered::from(corpus, &[queue], floor_ms)?;
-            while scan.next(corpus)?.is_some_and(|at_ms| at_ms <= now_ms) {
-                if !index.hidden.contains(read_entry(scan.0.value())?.0) {
-                    index.hide(&scan.0.key()[NUMBER_BYTES..], visit)?;
+            while let Some(at_ms) = scan.next(corpus)?
+                && at_ms <= now_ms
+            {
+                let (id, _) = read_entry(scan.0.value())?;
+                if queue == DEADLINE && at_ms <= expired_until_ms {
+                    self.gone.insert(id)?;
+                } else if !self.examined.contains(id) && !self.gone.contains(id) {
+                    self.examine(&scan.0.key()[NUMBER_BYTES..], visit)?;
                 }
             }
         }
-        Ok(index)
+        Ok(())
     }
 
-    fn hide(&mut self, key: &[u8], visit: VisitSuspect<'_>) -> Result<()> {
+    fn examine(&mut self, key: &[u8], visit: VisitSuspect<'_>) -> Result<()> {
         self.corpus.spend(STEPS_PER_ROW)?;
         let record = Record::read(self.corpus, key)?;
         if let Some(record) = &record {
+            self.examined.insert(record.id)?;
+            // Comparing digests costs far less than finding the words again.
+            if record.has_words() && self.is_unchanged(key, record)? {
+                return Ok(());
+            }
             self.hidden.insert(record.id)?;
             record.count_in(&mut self.state, -1)?;
         }
         visit(key, record.as_ref())
     }
 
-    pub(super) fn texts<'s>(&'s self, schema: &'s Schema) -> TextReader<'s> {
+    fn is_unchanged(&self, key: &[u8], record: &Record) -> Result<bool> {
+        let Some(content) = self.corpus.read(key, Some(&self.schema.fields()))? else {
+            return Ok(false);
+        };
+        record.describes(self.corpus, self.schema, &self.state, key, content)
+    }
+
+    /// Takes the documents that are gone out of the totals, without their records.
+    fn hide_gone(&mut self) -> Result<()> {
+        self.gone.remove_all(&self.examined);
+        self.hidden.add_all(&self.gone)?;
+        let gone = &self.gone;
+        let mut valid = 0;
+        let mut words = 0_u64;
+        each_row(
+            self.corpus,
+            &[LENGTHS],
+            &mut gone.groups(),
+            &mut |group, value| {
+                let lengths = Lengths::decode(value)?;
+                for length in positions(gone.bits_of(group)).filter_map(|at| lengths.0[at as usize])
+                {
+                    valid += 1;
+                    words = words.saturating_add(length);
+                }
+                Ok(())
+            },
+        )?;
+        // All oversized ones have been examined.
+        let invalid = gone.len() as u64 - valid;
+        let state = &mut self.state;
+        state.valid = state.valid.checked_sub(valid).ok_or(Error::Damaged)?;
+        state.invalid = state.invalid.checked_sub(invalid).ok_or(Error::Damaged)?;
+        state.words = state.words.checked_sub(words).ok_or(Error::Damaged)?;
+        Ok(())
+    }
+
+    /// How many entries of a counted term belong to documents that are gone. Reads the fewer of the two.
+    pub(super) fn gone_entries(&self, term: &[u8]) -> Result<u64> {
+        if self.gone.is_empty() {
+            return Ok(0);
+        }
+        let corpus = self.corpus;
+        let mut count = 0;
+        if count_of(corpus, term)? <= (self.gone.len() * STEPS_PER_RECORD) as u64 {
+            let mut entries = corpus.entries(term)?;
+            while entries.next()? {
+                corpus.spend(1)?;
+                count += u64::from(self.gone.contains(read_entry(entries.value())?.0));
+            }
+        } else {
+            each_key(corpus, &live_among(corpus, &self.gone)?, &mut |_, key| {
+                corpus.spend(STEPS_PER_ROW)?;
+                count += u64::from(Record::require(corpus, key)?.terms.contains_key(term));
+                Ok(())
+            })?;
+        }
+        Ok(count)
+    }
+
+    pub(super) fn texts(&self) -> TextReader<'_> {
         TextReader {
             rows: self.corpus,
-            schema,
+            schema: self.schema,
             state: &self.state,
         }
     }
@@ -100,7 +199,9 @@ pub fn summarize(schema: &Schema, corpus: &dyn Corpus) -> Result<Summary> {
         Ok(())
     };
     let mut summary = Summary::default();
-    let index = Trusted::open(corpus, state, &mut |key, _| read_into(&mut summary, key))?;
+    let index = Trusted::open(schema, corpus, state, &mut |key, _| {
+        read_into(&mut summary, key)
+    })?;
     summary.documents += index.state.valid;
     summary.invalid += index.state.invalid;
     summary.bytes = corpus.estimate_bytes(&[], None)?;
@@ -133,7 +234,7 @@ impl Request<'_> {
             having: vec![0; words.len()],
             ..Counts::default()
         };
-        let index = Trusted::open(corpus, state, &mut |key, _| {
+        let index = Trusted::open(schema, corpus, state, &mut |key, _| {
             let Some(content) = corpus.read(key, Some(&fields))? else {
                 return Ok(());
             };
@@ -154,12 +255,11 @@ impl Request<'_> {
         counts.words += index.state.words;
         let attributes = Vec::from_iter(0..schema.attributes.len());
         for (word, having) in words.into_iter().zip(&mut counts.having) {
-            if let Some(mut found) = index.texts(schema).matches(
-                &attributes,
-                &Text::Word(word.clone()),
-                None,
-                usize::MAX,
-            )? {
+            if let Some(mut found) =
+                index
+                    .texts()
+                    .matches(&attributes, &Text::Word(word.clone()), None, usize::MAX)?
+            {
                 found.all.remove_all(&index.hidden);
                 *having += found.all.len() as u64;
             }

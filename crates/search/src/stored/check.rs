@@ -164,7 +164,9 @@ pub fn check(
     };
     keys.push(corpus.entries(&[RECORD])?);
     let mut keys = Cursor::union(keys);
-    let mut unindexed = Cursor::union(corpus.unindexed()?);
+    let mut suspects = corpus.unindexed()?;
+    suspects.extend(corpus.stale_records()?);
+    let mut unindexed = Cursor::union(suspects);
     let mut from = Vec::new();
     keys.advance(&from, corpus)?;
     while let Some(key) = keys.key() {

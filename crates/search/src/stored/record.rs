@@ -241,6 +241,33 @@ impl Record {
         Ok((record, document))
     }
 
+    /// Whether it is the record of a valid document with words.
+    pub(crate) fn has_words(&self) -> bool {
+        self.words > 0
+    }
+
+    /// Whether it is still right for the `content` of its key, apart from the deadlines.
+    pub(crate) fn describes(
+        &self,
+        rows: &dyn Rows,
+        schema: &Schema,
+        state: &State,
+        key: &[u8],
+        content: Content,
+    ) -> Result<bool> {
+        let stored = Stored {
+            content: Some(content),
+            ..Stored::default()
+        };
+        let (right, _) = Self::new(rows, schema, state.seed, key, &stored)?;
+        let is_deadline = |term: &[u8]| term.first().is_some_and(|kind| QUEUES.contains(kind));
+        let terms = self.terms.iter().filter(|(term, _)| !is_deadline(term));
+        Ok(self.status == right.status
+            && self.text_digest == right.text_digest
+            && self.vector_digest == right.vector_digest
+            && terms.eq(&right.terms))
+    }
+
     pub(crate) fn read(rows: &dyn Rows, key: &[u8]) -> Result<Option<Self>> {
         rows.row(&record_key(key))?
             .map(|value| Self::decode(&value))

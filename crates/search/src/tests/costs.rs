@@ -79,6 +79,52 @@ fn a_search_reads_the_documents_of_its_page_and_few_rows() {
 }
 
 #[test]
+fn a_search_reads_no_expired_document() {
+    for expiring in [3, 990] {
+        let mut index = Index::new("SCHEMA t TEXT g TAG n NUMERIC");
+        for number in 0..1_000 {
+            let n = if number == 0 { "invalid" } else { "1" };
+            let content = hash(&[("t", "word"), ("g", "all"), ("n", n)]);
+            index.write(
+                &number.to_string(),
+                content,
+                (number < expiring).then_some(1),
+            );
+        }
+        index.index_marked();
+        index.now_ms = 1;
+        for query in ["*", "word", "@g:{all}", "-@g:{none}"] {
+            let found = index.search(query, "NOCONTENT", b"").unwrap();
+            assert_eq!(
+                (found.total, index.reads.get()),
+                (1_000 - expiring, 0),
+                "{query}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_marked_document_is_matched_by_its_record_if_that_is_unchanged() {
+    let mut index = Index::new("SCHEMA t TEXT g TAG");
+    let with = |text, tag| hash(&[("t", text), ("g", tag)]);
+    index.write("k", with("word", "a"), Some(1));
+    index.index_marked();
+    // The deadline in the record has passed, but the key has lost it.
+    index.now_ms = 1;
+    // Each of the two passes reads it to compare it, and again if it differs.
+    for (text, tag, expected, reads) in [
+        ("word", "a", "k", 2),
+        ("word", "b", "", 4),
+        ("new", "a", "", 4),
+    ] {
+        index.write("k", with(text, tag), None);
+        assert_eq!(index.keys("word @g:{a}", "NOCONTENT"), expected);
+        assert_eq!(index.reads.get(), reads);
+    }
+}
+
+#[test]
 fn a_write_changes_only_the_rows_of_its_values() {
     let mut index = Index::new("SCHEMA t TEXT g TAG n NUMERIC");
     let with = |number, views| {

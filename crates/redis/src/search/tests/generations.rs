@@ -66,6 +66,26 @@ async fn pages_and_counts_read_as_much_in_a_larger_index() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_search_looks_up_no_document_of_a_deleted_range() {
+    let redis = filled(102).await;
+    write_plainly(&redis, "d0", true);
+    run(&redis, "HSET d001 g t1 n 1 t word1\u{2026}").await;
+    let lookups = || redis.store.engine().stats().counters.reads;
+    for (query, expected) in [
+        ("*", ":3 d001 d100 d101"),
+        ("@g:{t1}", ":2 d001 d101"),
+        ("word1|word2", ":1 d001"),
+    ] {
+        let before = lookups();
+        assert_eq!(
+            run(&redis, &format!("FT.SEARCH i {query} NOCONTENT")).await,
+            expected
+        );
+        assert!(lookups() - before < 30, "{query}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_write_adds_one_mark_which_its_versions_leave_out() {
     let redis = filled(1).await;
     let db = redis.store.engine().clone();
@@ -421,5 +441,8 @@ async fn an_index_reads_only_its_own_paths_of_a_large_document() {
         run(&redis, "FT.SEARCH i * RETURN 3 $.views AS views").await,
         ":1 d views 1"
     );
+    let (reply, rows) = counted(&redis, "FT.SEARCH i * RETURN 2 n g").await;
+    assert_eq!(reply, ":1 d n 2 g a");
+    assert!(rows < 30, "{rows}");
     assert_eq!(verify(&redis).unwrap(), []);
 }
