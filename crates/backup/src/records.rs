@@ -194,6 +194,8 @@ pub struct Home {
     pub name: String,
     /// The home that the store had if it was converted to its present form.
     pub former: Option<String>,
+    /// The first ID that a store gets here, unless that is random.
+    pub first_id: Option<StoreId>,
 }
 
 /// The absolute form of a path that may not exist yet, with the links in its existing part resolved.
@@ -220,26 +222,26 @@ impl Home {
         Self {
             name: format!("directory {}", resolved(data_dir).display()),
             former: None,
+            first_id: None,
         }
     }
 
-    /// The home of a cluster that may have been bootstrapped from this home.
+    /// The home of a cluster that may have been bootstrapped from this home, on the node with this `incarnation`.
+    ///
+    /// The copy of a stopped node cannot store an ID in its cluster, so each node always chooses the same one. The
+    /// cluster's ID alone would not do: two clusters of release 0.1.2 can share it.
     #[must_use]
-    pub fn converted_to_cluster(self, cluster_id: impl fmt::Display) -> Self {
+    pub fn converted_to_cluster(self, cluster_id: u64, incarnation: u64) -> Self {
         Self {
-            name: format!("{CLUSTER_HOME}{cluster_id}"),
+            name: format!("{CLUSTER_HOME}{cluster_id:016x}"),
             former: Some(self.name),
+            first_id: (incarnation != 0)
+                .then(|| StoreId(mix(mix(cluster_id) ^ incarnation).max(1))),
         }
     }
 
-    /// The first ID of a store at this home. A cluster's follows from its own ID, because the copy of a stopped node
-    /// needs it too, and cannot write to the cluster.
     fn first_store_id(&self, env: &Env) -> StoreId {
-        let cluster = self.name.strip_prefix(CLUSTER_HOME);
-        match cluster.and_then(|id| u64::from_str_radix(id, 16).ok()) {
-            Some(cluster) => StoreId(mix(cluster).max(1)),
-            None => StoreId::random(env),
-        }
+        self.first_id.unwrap_or_else(|| StoreId::random(env))
     }
 
     /// Whether a store that recorded `recorded` as its home is still there.
@@ -456,4 +458,22 @@ pub(crate) fn clock_offset_ms(db: &Db) -> Result<i64> {
 
 pub(crate) fn set_clock_offset(store: &dyn RecordStore, offset_ms: i64) -> Result<()> {
     store.write_record(CLOCK, &offset_ms.to_le_bytes(), false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clusters_that_share_an_id_are_separate_stores() {
+        let first_id = |cluster, incarnation| {
+            let directory = Home::directory(Path::new("data"));
+            directory
+                .converted_to_cluster(cluster, incarnation)
+                .first_id
+        };
+        assert_ne!(first_id(1, 7), first_id(1, 8));
+        assert_ne!(first_id(1, 7), first_id(2, 7), "after a recovery");
+        assert_eq!(first_id(1, 0), None);
+    }
 }

@@ -218,6 +218,7 @@ pub(crate) fn settings() -> Settings {
         home: Home {
             name: "here".into(),
             former: None,
+            first_id: None,
         },
         lag: Duration::from_secs(10),
         log_bytes: (1 << 20, 0),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use firn_backup::records::{self, Home, Identity, Provenance};
 use firn_io::Env;
+use firn_replica::data_dir::DataDir;
 use firn_service::Core;
 use firn_service::data_time::CheckpointOrigin;
 use tokio::runtime::Handle;
@@ -13,13 +14,17 @@ use crate::cluster::{Cluster, facts};
 use crate::config::Config;
 
 /// Where this server's store is.
-pub(super) fn home(config: &Config, cluster: Option<&Cluster>) -> Home {
+pub(super) fn home(env: &Env, config: &Config, cluster: Option<&Cluster>) -> Home {
     let directory = Home::directory(&config.data_dir);
-    match cluster {
-        // The directory may have been converted from a standalone store.
-        Some(cluster) => directory.converted_to_cluster(cluster.identity().cluster),
-        None => directory,
-    }
+    let Some(cluster) = cluster else {
+        return directory;
+    };
+    // Without an incarnation, the store's ID is random.
+    let data_dir =
+        DataDir::open_read_only(Arc::clone(&env.fs), &config.data_dir).unwrap_or_default();
+    let incarnation = data_dir.map_or(0, |it| it.incarnation());
+    // The directory may have been converted from a standalone store.
+    directory.converted_to_cluster(cluster.identity().cluster.0, incarnation)
 }
 
 /// Makes each checkpoint give the store an identity first, so that the backups of all its checkpoints count as one

@@ -141,7 +141,7 @@ impl Backups {
             origin: setting.into(),
             detail: error.to_string(),
         };
-        let home = identity::home(config, cluster.map(|cluster| &**cluster));
+        let home = identity::home(env, config, cluster.map(|cluster| &**cluster));
         identity::install(env, config, core, cluster, home.clone());
         let Some(to) = config.backup.to.clone() else {
             // Without backups these are not updated, so they would become stale.

@@ -41,6 +41,7 @@ fn short_retention(home: &str) -> Settings {
         home: Home {
             name: home.into(),
             former: None,
+            first_id: None,
         },
         ..settings()
     }

@@ -260,6 +260,7 @@ impl World {
             home: Home {
                 name: format!("cluster {shard}"),
                 former: None,
+                first_id: None,
             },
             backlog: Backlog::SpoolDir("/spool".into()),
             every: Duration::from_secs(600),

@@ -140,7 +140,9 @@ impl NodeCopy {
             .or_else(|_| ScratchDir::create(fs, &std::env::temp_dir().join(SCRATCH)))?;
         let mut copy = Self {
             scratch,
-            home: identity.map(|it| Home::directory(dir).converted_to_cluster(it.cluster)),
+            home: identity.map(|it| {
+                Home::directory(dir).converted_to_cluster(it.cluster.0, home.incarnation())
+            }),
             time_ms: 0,
         };
         let root = copy.scratch.path().join("node");
