@@ -23,7 +23,7 @@ pub(crate) struct RecoverArgs {
     /// Data directory; it must not be in use by a server
     #[arg(long, value_name = "DIR", value_parser = path())]
     data_dir: PathBuf,
-    /// Do nothing unless the directory belongs to the cluster with this ID or cluster_id; for scripts that may run again
+    /// Do nothing unless the directory belongs to the cluster with this ID or cluster_id; for scripts that run again
     #[arg(long, value_name = "ID", value_parser = parse_cluster_id)]
     if_cluster: Option<ClusterId>,
     #[command(flatten)]

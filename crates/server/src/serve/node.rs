@@ -117,7 +117,11 @@ pub(super) fn check_identity(
     if let Some(wanted) = config.cluster_id
         && !wanted.accepts(identity.cluster)
     {
-        let detail = format!("{} belongs to cluster {}", dir.display(), identity.cluster);
+        let detail = format!(
+            "{} belongs to cluster {}. If it is the right directory, as after a recovery, set that ID",
+            dir.display(),
+            identity.cluster
+        );
         return Err(misconfigured("cluster_id", detail));
     }
     if config.node_id != 0 && config.node_id != identity.node {
