@@ -43,7 +43,7 @@ pub struct State {
     pub known: BTreeSet<NodeId>,
     /// The peer address that belongs to each address in `join`.
     pub seeds: BTreeMap<String, String>,
-    /// What each other member has reported.
+    /// What each other member has reported, and the last ones that were removed.
     pub members: Sightings,
     /// The log index at which each recent term began.
     pub terms: BTreeMap<u64, u64>,

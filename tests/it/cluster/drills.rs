@@ -361,7 +361,7 @@ fn a_cluster_is_one_store_before_its_first_backup() {
 fn a_snapshot_of_the_only_voter_does_not_stop_the_voters_of_today() {
     let test_dir = TestDir::new();
     let mut first = start(&test_dir, "first", &["--init-cluster"]);
-    let others = ["second", "third"]
+    let mut others = ["second", "third"]
         .map(|name| start(&test_dir, name, &["--standby", "--join", &first.http]));
     first.stop();
     let snapshot = test_dir.path("snapshot");
@@ -376,6 +376,23 @@ fn a_snapshot_of_the_only_voter_does_not_stop_the_voters_of_today() {
     until("nobody has seen the first node further", || {
         (others[0].saved_state()["members"]["1"]["index"].as_u64() >= applied).then_some(())
     });
+    first.kill();
+
+    // On another machine, the snapshot reaches nobody at its start.
+    others.iter_mut().for_each(Node::kill);
+    let mut twin = Node::new(&test_dir, "twin");
+    child::succeed(Command::new("cp").arg("-R").arg(&snapshot).arg(&twin.dir));
+    twin.start();
+    twin.wait_until_ready();
+    twin.put("a", b"drill");
+    first.start_listening(&[]);
+    others.iter_mut().for_each(Node::start);
+    assert_eq!(twin.wait_for_exit(), Some(6));
+    for node in others.iter().chain([&first]) {
+        node.wait_until_ready();
+        assert_eq!(node.get("a"), b"1");
+    }
+
     first.kill();
     std::fs::remove_dir_all(&first.dir).unwrap();
     std::fs::rename(snapshot, &first.dir).unwrap();

@@ -20,6 +20,8 @@ mod tests;
 const REMOVAL_CONFIRMATIONS: u32 = 2;
 /// The most IDs of members that are remembered. The lowest, and so the oldest, are forgotten first.
 const MAX_KNOWN: usize = 1_024;
+/// The progress of so many removed nodes is remembered, so that their older copies elect no leader among themselves.
+const MAX_FORMER_SIGHTINGS: usize = 16;
 
 /// What is fixed for one run of a node.
 #[derive(Clone, Copy, Debug)]
@@ -103,7 +105,10 @@ impl Node<'_> {
             state.known.pop_first();
         }
         if evidence.has_caught_up && !members.is_empty() {
-            state.members.retain(|id, _| members.contains_key(id));
+            let former = state.members.keys().filter(|id| !members.contains_key(id));
+            for id in Vec::from_iter(former.rev().skip(MAX_FORMER_SIGHTINGS).copied()) {
+                state.members.remove(&id);
+            }
         }
         if members.len() > 1 || evidence.shard.shard.is_some() {
             state.founded_at = None;

@@ -2,7 +2,7 @@ use firn_replica::{Member, Membership};
 
 use super::*;
 use crate::evidence::Caller;
-use crate::progress::Progress;
+use crate::progress::{Progress, Sighting};
 use crate::replacement::{Answer, Answers, Outcome, Replacement, Roster};
 
 const OWN: ClusterId = ClusterId(7);
@@ -210,4 +210,15 @@ fn an_older_copy_does_not_outvote_the_learners_that_have_been_promoted_since() {
         decision(&[1, 2], &[1, 2, 3, 4, 5]).voting,
         Voting::Only([3].into())
     );
+}
+
+#[test]
+fn the_progress_of_the_last_removed_nodes_is_remembered() {
+    let seen = Sighting { index: 9, run: 1 };
+    let state = State {
+        members: (2..100).map(|id| (id, seen)).collect(),
+        ..State::default()
+    };
+    let kept = decide(&state, &SETTINGS, &healthy()).state.members;
+    assert!(kept.into_keys().eq([2, 3].into_iter().chain(84..100)));
 }

@@ -12,11 +12,12 @@
 //!    acknowledged writes.
 //! 4. **Only a leader that has a quorum, or this node's vote, stops it.** Any other leader of another history is
 //!    refused, and is the one that stops. So is a leader whose voters this node's [`outnumber`], as in a copy from
-//!    before the cluster grew.
+//!    before the cluster grew, one that was removed, and one that is not the node at its address.
+//! 5. **A refused leader stays refused until its log has been compared,** or its heartbeats would prevent elections.
 //!
 //! A leader that runs an earlier release, or that cannot be asked, is checked only by the first rule.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -38,6 +39,8 @@ const WINDOW_ENTRIES: u64 = 8;
 const WINDOW_BYTES: usize = 1 << 20;
 /// The most indexes that one request is answered for.
 const MAX_WINDOWS: usize = 2;
+/// For how long a refused leader is reported after its last message.
+const REFUSAL_REPORT_PERIOD: Duration = Duration::from_secs(10);
 
 /// When a node first failed to ask a leader, in monotonic time. Locked while it asks.
 type Asking = Arc<tokio::sync::Mutex<Option<(Vote, Duration)>>>;
@@ -62,6 +65,10 @@ pub(super) struct History {
     asking: Mutex<BTreeMap<NodeId, Asking>>,
     /// The voters that have answered since the start.
     voters: Mutex<BTreeMap<NodeId, Relation>>,
+    /// The nodes that are, or have been, members.
+    known: Mutex<BTreeSet<NodeId>>,
+    /// The leaders of other histories, each with the monotonic time of its last message.
+    refused: Mutex<BTreeMap<NodeId, Duration>>,
     divergence: OnceLock<String>,
 }
 
@@ -95,6 +102,21 @@ impl Node {
     /// Why this node has stopped for good, if its log or its contents differ from the cluster's.
     pub fn divergence(&self) -> Option<String> {
         self.inner.history.divergence().cloned()
+    }
+
+    /// A node that has just tried to lead this one with another history, and was refused.
+    pub fn refused_leader(&self) -> Option<NodeId> {
+        let now = self.inner.monotonic();
+        let refused = self.inner.history.refused.lock();
+        let (id, _) = refused
+            .iter()
+            .find(|(_, at)| now < **at + REFUSAL_REPORT_PERIOD)?;
+        Some(*id)
+    }
+
+    /// Sets the nodes that are, or have been, members. One that was removed cannot stop this node.
+    pub fn remember_members(&self, known: &BTreeSet<NodeId>) {
+        self.inner.history.known.lock().clone_from(known);
     }
 
     /// Committed entries with which recent terms began. They show another history after the log has been purged.
@@ -174,7 +196,7 @@ impl Inner {
         if let Some(committed) = self.last_committed()
             && ids.any(|id| self.replaces_committed(id, committed))
         {
-            return Err(Box::pin(self.stop_or_refuse(leader, committed)).await);
+            return Err(Box::pin(self.handle_conflicting_message(leader, committed)).await);
         }
         if may_follow {
             self.confirm(leader);
@@ -214,9 +236,11 @@ impl Inner {
             return Ok(true);
         }
         let asked_at = self.monotonic();
+        let was_refused = self.history.refused.lock().contains_key(&leader.node);
         let (own, other) = match self.ask_for_sample(leader.node).await {
             Answer::Samples(own, other) => (own, other),
             Answer::OlderRelease => return Ok(true),
+            Answer::None if was_refused => return Err(self.refuse(leader)),
             Answer::None => {
                 first_failure.take_if(|(vote, _)| *vote != leader);
                 let (_, since) = *first_failure.get_or_insert((leader, asked_at));
@@ -233,38 +257,80 @@ impl Inner {
         let is_current = other.leader_term >= Some(self.current_term());
         let missing = own.missing_on(&other).filter(|_| is_current);
         let Some(entry) = own.conflict_with(&other).or(missing) else {
-            return Ok(other.leader_term == Some(leader.term));
+            if other.leader_term == Some(leader.term) {
+                self.history.refused.lock().remove(&leader.node);
+                return Ok(true);
+            }
+            if was_refused {
+                return Err(self.refuse(leader));
+            }
+            return Ok(false);
         };
         let vote = self.log.vote().filter(|vote| vote.node == leader.node);
         let has_own_vote =
             vote.is_some_and(|vote| Some(vote.term) == other.leader_term && !vote.committed);
         // If only a hash differs, the new leader's own copy of the entry may be the faulty one.
         if other.has_quorum || has_own_vote && missing.is_some() {
-            return Err(self.stop_or_refuse(leader, entry).await);
+            return Err(self.stop_unless_outnumbered(leader, entry).await);
         }
-        Err(another_history())
+        Err(self.refuse(leader))
+    }
+
+    /// Stops this node or refuses `leader`, whose message shows that it has gone on without `entry`.
+    async fn handle_conflicting_message(self: &Arc<Self>, leader: Vote, entry: LogId) -> Error {
+        // Nothing may be read through it meanwhile.
+        let refusal = self.refuse(leader);
+        if !self.status().membership.nodes.contains_key(&leader.node) {
+            if self.history.known.lock().contains(&leader.node) {
+                return refusal;
+            }
+            return self.stop_for(leader, entry);
+        }
+        let is_confirmed = match self.ask_for_sample(leader.node).await {
+            // Otherwise the message came from a copy of that node.
+            Answer::Samples(own, other) => {
+                let conflict = own.conflict_with(&other).or(own.missing_on(&other));
+                other.leader_term == Some(leader.term) && conflict.is_some()
+            }
+            Answer::OlderRelease => true,
+            Answer::None => false,
+        };
+        if is_confirmed {
+            return self.stop_unless_outnumbered(leader, entry).await;
+        }
+        refusal
+    }
+
+    /// Stops this node because `leader` has gone on without `entry`, unless its own voters may still have a quorum.
+    async fn stop_unless_outnumbered(&self, leader: Vote, entry: LogId) -> Error {
+        let must_stop = match self.ask_member(leader.node, Request::VoterCount).await {
+            Some(Response::VoterCount(count)) => !outnumber(self.voter_count(), count),
+            Some(Response::Refused(Refusal::Malformed(_))) => true,
+            // It is asked again at its next message.
+            _ => false,
+        };
+        if must_stop {
+            return self.stop_for(leader, entry);
+        }
+        self.refuse(leader)
+    }
+
+    fn stop_for(&self, leader: Vote, entry: LogId) -> Error {
+        self.diverge_at(entry, &format!("the leader, node {}, has", leader.node))
+    }
+
+    fn refuse(&self, leader: Vote) -> Error {
+        let history = &self.history;
+        history
+            .confirmed
+            .lock()
+            .take_if(|(vote, _)| *vote == leader);
+        history.refused.lock().insert(leader.node, self.monotonic());
+        Error::Failed("this node has another history".into())
     }
 
     pub(super) fn voter_count(&self) -> u64 {
         self.status().voters().len() as u64
-    }
-
-    /// Stops this node because `leader` has gone on without `entry`, unless its own voters may still have a quorum.
-    async fn stop_or_refuse(&self, leader: Vote, entry: LogId) -> Error {
-        self.history
-            .confirmed
-            .lock()
-            .take_if(|(vote, _)| *vote == leader);
-        let must_stop = match self.ask_member(leader.node, Request::VoterCount).await {
-            Some(Response::VoterCount(count)) => !outnumber(self.voter_count(), count),
-            Some(Response::Refused(Refusal::Malformed(_))) => true,
-            // A member is asked again at its next message. No other leader can be asked.
-            _ => !self.status().membership.nodes.contains_key(&leader.node),
-        };
-        if must_stop {
-            return self.diverge_at(entry, &format!("the leader, node {}, has", leader.node));
-        }
-        another_history()
     }
 
     async fn ask_member(&self, id: NodeId, request: Request) -> Option<Response> {
@@ -389,10 +455,6 @@ impl Inner {
         };
         self.history.voters.lock().insert(id, relation);
     }
-}
-
-fn another_history() -> Error {
-    Error::Failed("this node has another history".into())
 }
 
 fn command_of(entry: &Entry) -> &[u8] {

@@ -778,6 +778,7 @@ async fn monitor_members(weak: Weak<Cluster>, task: Task) {
 
 async fn probe(weak: Weak<Cluster>, task: Task) {
     let mut leader = None;
+    let mut last_refused = None;
     loop {
         // A node that is not ready is not a failure of this task.
         task.skip();
@@ -803,7 +804,7 @@ async fn probe(weak: Weak<Cluster>, task: Task) {
             tracing::info!(leader, peer, term = status.term, "the cluster has a leader");
         }
         let probe = timeout(cluster.probe_timeout, cluster.node.probe_reads());
-        let unready_reason = match (probe.await, status.failure) {
+        let mut unready_reason = match (probe.await, status.failure) {
             (_, Some(failure)) => Some(failure),
             (Ok(Ok(_)), None) => None,
             (Ok(Err(error)), None) => Some(error.to_string()),
@@ -812,6 +813,18 @@ async fn probe(weak: Weak<Cluster>, task: Task) {
                 Some(_) => "the leader does not answer, or this node is behind".into(),
             }),
         };
+        let refused = cluster.node.refused_leader();
+        if let Some(id) = refused {
+            let finding = format!(
+                "node {id} leads with another history, as from an old copy of its directory, and this node refuses \
+                 it: stop that copy, and see docs/guides/volume-snapshots.md"
+            );
+            if refused != last_refused {
+                tracing::warn!("{finding}");
+            }
+            unready_reason = unready_reason.and(Some(finding));
+        }
+        last_refused = refused;
         let before = cluster.guard.read(|it| it.evidence.lag.clone());
         cluster
             .guard

@@ -131,6 +131,7 @@ impl Guard {
     }
 
     fn enforce(&self, decision: &Decision, evidence: &Evidence) {
+        self.node.remember_members(&decision.state.known);
         self.network.set_voting(match decision.voting.clone() {
             Voting::Except(nodes) => firn_peer::Voting::Except(nodes),
             Voting::Only(nodes) => firn_peer::Voting::Only(nodes),

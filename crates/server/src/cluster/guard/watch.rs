@@ -148,6 +148,10 @@ impl Watch {
             {
                 look_for_twin(&cluster, address).await;
             }
+            let mut answered = BTreeSet::new();
+            while !is_new && ask_late_learners(&weak, &mut answered).await {
+                sleep(SAVE_INTERVAL).await;
+            }
         };
         let checks = async {
             tokio::join!(shard_check, twin_check);
@@ -308,6 +312,33 @@ async fn look_for_twin(cluster: &Cluster, address: String) {
             .guard
             .observe(&mut |_, evidence| evidence.twin_at = Some(address.clone()));
     }
+}
+
+/// An only voter serves without any answer, so it looks for its original when a learner answers later, and knows other
+/// voters. Returns whether there was one left to ask.
+async fn ask_late_learners(cluster: &Weak<Cluster>, answered: &mut BTreeSet<NodeId>) -> bool {
+    let Some(cluster) = cluster.upgrade() else {
+        return false;
+    };
+    let status = cluster.node.status();
+    let me = status.node;
+    if status.voters() != BTreeSet::from([me]) {
+        return false;
+    }
+    let mut learners = status.membership.nodes;
+    learners.retain(|id, _| *id != me && !answered.contains(id));
+    let asked = learners
+        .iter()
+        .map(|(&id, member)| ask(&cluster.node, id, &member.address));
+    for (id, mut answer) in join_all(asked).await.into_iter().flatten() {
+        answered.insert(id);
+        if answer.voters.iter().any(|voter| *voter != me)
+            && let Some(address) = answer.addresses.remove(&me)
+        {
+            look_for_twin(&cluster, address).await;
+        }
+    }
+    !learners.is_empty()
 }
 
 /// Compares the shard's position once. Returns whether that was possible.

@@ -231,6 +231,50 @@ fn a_restored_quorum_of_fewer_voters_does_not_stop_the_voters_of_today() {
     }
 }
 
+#[test]
+fn a_copy_of_a_removed_voter_does_not_stop_the_cluster() {
+    // The copy's log is the shorter or the longer one.
+    for writes_of_copy in [1, 100] {
+        simulate(async move {
+            let (mut cluster, _) = booted(1, 1).await;
+            let later = BTreeSet::from([2, 3, 4]);
+            for &id in &later {
+                cluster.add_machine(id);
+                cluster.start(id).await.unwrap();
+                cluster.node(id).remember_members(&[1].into());
+                change(&cluster.node(1), MemberChange::AddLearner(id, member(id))).await;
+            }
+            sleep(SECOND).await;
+            let copy = cluster.machines[&1].disk.fork();
+            change(&cluster.node(1), MemberChange::Promote(later.clone())).await;
+            cluster.kill(1, None);
+            sleep(3 * SECOND).await;
+            let leader = cluster.node(cluster.wait_for_leader().await.unwrap());
+            change(&leader, MemberChange::Remove([1].into())).await;
+            cluster.machines.get_mut(&1).unwrap().disk = copy;
+            cluster.partition(&later);
+            cluster.start(1).await.unwrap();
+            sleep(3 * SECOND).await;
+            for _ in 0..writes_of_copy {
+                cluster
+                    .node(1)
+                    .propose(put(b"fork", b"v", None))
+                    .await
+                    .unwrap();
+            }
+            cluster.net.unblock_all();
+            sleep(15 * SECOND).await;
+            for id in later {
+                let node = cluster.node(id);
+                assert_eq!(node.divergence(), None);
+                assert_eq!(node.refused_leader(), Some(1));
+                node.propose(put(b"later", b"v", None)).await.unwrap();
+                assert!(node.db().get(b"fork").unwrap().is_none());
+            }
+        });
+    }
+}
+
 /// Makes `victim` apply `forged` in place of `write`, as a fault in its memory would.
 async fn write_differently(cluster: &Cluster, victim: NodeId, write: Write, forged: &Write) {
     sleep(SECOND).await;
