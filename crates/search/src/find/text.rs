@@ -5,7 +5,7 @@ use std::ops::Range;
 use crate::corpus::Rows;
 use crate::error::Result;
 use crate::find::plan::{Matches, Verdict};
-use crate::ids::{ALL_IDS, IdSet};
+use crate::ids::{ALL_IDS, GROUP_IDS, IdSet};
 use crate::pattern::Pattern;
 use crate::query::{Text, Word};
 use crate::schema::Schema;
@@ -148,11 +148,24 @@ impl<'a> TextReader<'a> {
     ) -> Result<Option<Matches<'a>>> {
         let mut found = Matches::none(self.rows);
         let ids = among.map_or(ALL_IDS, IdSet::hull);
-        if !self.each_posting(attributes, text, ids, steps, &mut |posting, verdict| {
-            found.add(posting.id, verdict)
-        })? {
+        // Consecutive postings often share a group, which is then added at once.
+        let mut group = 0;
+        let mut bits = 0;
+        let mut add = |posting: Posting, verdict| {
+            if verdict != Verdict::Yes {
+                return found.add(posting.id, verdict);
+            }
+            if posting.id / GROUP_IDS != group {
+                found.all.add_group(group, std::mem::take(&mut bits))?;
+                group = posting.id / GROUP_IDS;
+            }
+            bits |= 1 << (posting.id % GROUP_IDS);
+            Ok(())
+        };
+        if !self.each_posting(attributes, text, ids, steps, &mut add)? {
             return Ok(None);
         }
+        found.all.add_group(group, bits)?;
         match among {
             Some(ids) => found.keep_only(ids),
             None => found.keep_only(&live_among(self.rows, &found.all)?),
