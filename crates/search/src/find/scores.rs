@@ -4,12 +4,11 @@ use crate::corpus::Charge;
 use crate::error::{Error, Result};
 use crate::find::plan::Plan;
 use crate::find::sets::Sets;
-use crate::ids::{GROUP_IDS, IdSet, positions};
+use crate::ids::IdSet;
 use crate::query::Text;
 use crate::statistics::Statistics;
-use crate::stored::lookup::{Lengths, each_row};
+use crate::stored::lookup::each_length;
 use crate::stored::postings::{Posting, combine};
-use crate::terms::LENGTHS;
 
 /// Scores some documents at a time.
 pub(super) struct Scorer<'a> {
@@ -28,20 +27,7 @@ impl<'a> Scorer<'a> {
         ids: &IdSet<'_>,
     ) -> Result<Self> {
         let mut documents = Vec::with_capacity(ids.len());
-        each_row(
-            sets.rows,
-            &[LENGTHS],
-            &mut ids.groups(),
-            &mut |group, value| {
-                let lengths = Lengths::decode(value)?;
-                for at in positions(ids.bits_of(group)) {
-                    documents.extend(
-                        lengths.0[at as usize].map(|words| (group * GROUP_IDS + at, words)),
-                    );
-                }
-                Ok(())
-            },
-        )?;
+        each_length(sets.rows, ids, |id, words| documents.push((id, words)))?;
         if documents.len() != ids.len() {
             return Err(Error::Damaged);
         }

@@ -10,19 +10,17 @@ use crate::error::{Error, Result};
 use crate::find::sets::STEPS_PER_RECORD;
 use crate::find::text::TextReader;
 use crate::hits::Summary;
-use crate::ids::{IdSet, positions};
+use crate::ids::IdSet;
 use crate::legacy;
 use crate::matching::is_word;
 use crate::query::Text;
 use crate::request::Request;
 use crate::schema::Schema;
 use crate::statistics::{Counts, counted_words};
-use crate::stored::lookup::{
-    Lengths, Numbered, STEPS_PER_ROW, count_of, each_key, each_row, live_among,
-};
+use crate::stored::lookup::{Numbered, STEPS_PER_ROW, count_of, each_key, each_length, live_among};
 use crate::stored::record::{Record, read_entry};
 use crate::stored::{QUEUES, State};
-use crate::terms::{DEADLINE, INVALID, LENGTHS, NUMBER_BYTES, OVERSIZED, first_number};
+use crate::terms::{DEADLINE, INVALID, NUMBER_BYTES, OVERSIZED, first_number};
 
 type VisitSuspect<'a> = &'a mut dyn FnMut(&[u8], Option<&Record>) -> Result<()>;
 
@@ -131,20 +129,10 @@ impl<'a> Trusted<'a> {
         let gone = &self.gone;
         let mut valid = 0;
         let mut words = 0_u64;
-        each_row(
-            self.corpus,
-            &[LENGTHS],
-            &mut gone.groups(),
-            &mut |group, value| {
-                let lengths = Lengths::decode(value)?;
-                for length in positions(gone.bits_of(group)).filter_map(|at| lengths.0[at as usize])
-                {
-                    valid += 1;
-                    words = words.saturating_add(length);
-                }
-                Ok(())
-            },
-        )?;
+        each_length(self.corpus, gone, |_, length| {
+            valid += 1;
+            words = words.saturating_add(length);
+        })?;
         // All oversized ones have been examined.
         let invalid = gone.len() as u64 - valid;
         let state = &mut self.state;

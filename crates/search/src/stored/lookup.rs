@@ -120,6 +120,23 @@ pub(crate) fn live_among<'a>(rows: &'a dyn Rows, ids: &IdSet<'_>) -> Result<IdSe
     Ok(live)
 }
 
+/// Visits the valid documents among some IDs in order, each with its number of words.
+pub(crate) fn each_length(
+    rows: &dyn Rows,
+    ids: &IdSet<'_>,
+    mut visit: impl FnMut(u64, u64),
+) -> Result<()> {
+    each_row(rows, &[LENGTHS], &mut ids.groups(), &mut |group, value| {
+        let lengths = Lengths::decode(value)?;
+        for at in positions(ids.bits_of(group)) {
+            if let Some(words) = lengths.0[at as usize] {
+                visit(group * GROUP_IDS + at, words);
+            }
+        }
+        Ok(())
+    })
+}
+
 /// The number of words of each valid document in a group of IDs.
 pub(crate) struct Lengths(pub(crate) [Option<u64>; GROUP_IDS as usize]);
 
