@@ -7,6 +7,7 @@
 //! * **a pipeline** for the executor, whose response may cover only its first steps. The rest is then sent again.
 //!
 //! On a cluster node, a short plain request also keeps its commands, and becomes a pipeline if another kind joins.
+//! Over shards, it keeps them while going shard by shard is quicker than a two-phase commit, and then goes that way.
 //!
 //! # Invariants
 //!
@@ -18,6 +19,7 @@
 
 use std::collections::VecDeque;
 
+use firn_replica::shard::ShardId;
 use firn_service::redis::CommandList;
 
 use crate::parse::Args;
@@ -25,8 +27,6 @@ use crate::parse::Args;
 /// The limits of what a request holds, apart from its batch and its first command.
 const MAX_COMMANDS: usize = 1_024;
 pub(crate) const MAX_BYTES: usize = 96 << 10;
-/// More plain writes stay one batch in a sharded store, where a pipeline may have to go shard by shard.
-const MAX_KEPT_OVER_SHARDS: usize = 16;
 /// An idle connection keeps the memory of a request of up to this many bytes.
 const KEPT_BYTES: usize = 4 << 10;
 
@@ -59,10 +59,8 @@ pub(crate) struct Request {
     pub(crate) is_partly_answered: bool,
     /// Whether its first command is a read that the executor has left to the connection.
     pub(crate) has_returned_read: bool,
-    /// For how many more responses the pipeline goes shard by shard.
-    pub(crate) shard_by_shard_left: usize,
-    /// How many those were at first. It doubles whenever running on several shards at once fails again.
-    shard_by_shard_backoff: usize,
+    /// In a sharded store: the owner of each run of plain writes that it has kept.
+    pub(crate) owners: Vec<ShardId>,
 }
 
 impl Request {
@@ -105,9 +103,8 @@ impl Request {
     }
 
     /// Keeps the command of the next plain write, while the request is short.
-    pub(crate) fn keep_command(&mut self, row: u16, args: Args<'_>, is_sharded: bool) {
-        let is_short = !is_sharded || self.plain_count < MAX_KEPT_OVER_SHARDS;
-        if is_short && self.has_commands() && self.has_room(1, args.size()) {
+    pub(crate) fn keep_command(&mut self, row: u16, args: Args<'_>, is_wanted: bool) {
+        if is_wanted && self.has_commands() && self.has_room(1, args.size()) {
             self.commands.push(row, args);
         } else if !self.commands.is_empty() {
             self.commands = CommandList::default();
@@ -147,17 +144,6 @@ impl Request {
         match self.slots.back_mut() {
             Some(Slot::Ready { bytes }) => *bytes += reply.len(),
             _ => self.slots.push_back(Slot::Ready { bytes: reply.len() }),
-        }
-    }
-
-    /// Records a response, which may advise to go shard by shard.
-    #[inline]
-    pub(crate) fn record_response(&mut self, is_shard_by_shard: bool) {
-        if self.shard_by_shard_left > 0 {
-            self.shard_by_shard_left -= 1;
-        } else if is_shard_by_shard {
-            self.shard_by_shard_backoff = (2 * self.shard_by_shard_backoff).max(1);
-            self.shard_by_shard_left = self.shard_by_shard_backoff;
         }
     }
 
@@ -218,7 +204,6 @@ impl Request {
         }
         self.commands.clear();
         self.plain_count = 0;
-        self.shard_by_shard_left = 0;
-        self.shard_by_shard_backoff = 0;
+        self.owners.clear();
     }
 }

@@ -120,6 +120,8 @@ pub struct Session {
     /// The commands that have no reply yet.
     pub(crate) request: Request,
     pub(crate) refused: Refused,
+    /// For how many more responses its `GET`s go shard by shard.
+    multi_get_backoff: usize,
     /// Whether the server is a node of a cluster.
     pub(crate) is_node: bool,
     /// The other nodes' answers to the last events, which must arrive before the replies are sent.
@@ -316,6 +318,7 @@ impl Session {
             closing: false,
             request: Request::default(),
             refused: Refused::default(),
+            multi_get_backoff: 0,
             relayed: None,
             current: CurrentCommand::default(),
             multi: Multi::default(),

@@ -32,8 +32,6 @@ pub struct Coordinated {
     pub request: Arc<CommandRequest>,
     /// The start of its random numbers, which is the same in each attempt.
     pub seed: u64,
-    /// Whether it may run only if the request before it in the attempt has run.
-    pub is_ordered: bool,
 }
 
 /// How an attempt has ended.
@@ -82,7 +80,6 @@ impl Unvalidated {
 fn run_jobs(
     jobs: impl ExactSizeIterator<Item = Box<CommandJob>>,
     is_slow: bool,
-    is_ordered: bool,
 ) -> Result<Attempted, CommandError> {
     let mut txn = Txn::default();
     txn.may_block = true;
@@ -92,8 +89,7 @@ fn run_jobs(
     for mut job in jobs {
         let is_full = txn.batch.encoded_len().max(txn.result_bytes) >= MAX_BYTES
             || txn.batch.conditions().len() >= MAX_CONDITIONS;
-        let would_overtake = is_ordered && matches!(results.last(), Some(None));
-        if is_full || would_overtake {
+        if is_full {
             results.push(None);
             continue;
         }
@@ -141,8 +137,7 @@ impl Redis {
             }
             jobs.push(job);
         }
-        let is_ordered = requests.iter().any(|request| request.is_ordered);
-        let run = move || run_jobs(jobs.into_iter(), is_slow, is_ordered);
+        let run = move || run_jobs(jobs.into_iter(), is_slow);
         let run = self.store.pool().run(run);
         tokio::select! {
             biased;

@@ -250,18 +250,6 @@ impl CommandResponse {
         }
     }
 
-    /// Appends the response to the next steps of the same pipeline.
-    pub fn append(&mut self, next: Self) {
-        let offset = self.reply.len();
-        self.ends.extend(next.ends.iter().map(|end| offset + end));
-        self.reply.extend(next.reply);
-        self.events.extend(next.events);
-        self.script_calls.extend(next.script_calls);
-        for (code, count) in next.script_errors.codes {
-            *self.script_errors.codes.entry(code).or_default() += count;
-        }
-    }
-
     /// Appends an error as the reply to each of the next `count` commands of a pipeline.
     pub fn append_error(&mut self, error: &CommandError, count: usize) {
         let mut reply = ReplyBuffer::new();

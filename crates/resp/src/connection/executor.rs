@@ -27,6 +27,7 @@ const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the session's call or request, and hands it the result.
 pub(super) async fn run(session: &mut Session, socket: &mut Socket) -> io::Result<()> {
+    session.split_plain_by_shard();
     let queued = &session.request;
     if queued.is_plain() {
         Box::pin(write_plain(session)).await;

@@ -118,8 +118,8 @@ impl Session {
     pub(super) fn add_plain(&mut self, row: u16, args: Args<'_>) {
         // A standalone server applies a batch at once, so its next command loses nothing by waiting for that.
         if self.is_node {
-            self.request
-                .keep_command(row, args, self.context.store().is_sharded());
+            let is_wanted = !self.store().is_sharded() || self.stays_within_few_runs(row, args);
+            self.request.keep_command(row, args, is_wanted);
         }
         self.request.add_plain(row);
         self.current.route = Route::Plain;

@@ -105,11 +105,10 @@ impl Session {
         match result {
             Ok(response) => {
                 self.accept(response);
-                self.request.record_response(response.is_shard_by_shard);
+                self.update_multi_get_backoff(response);
                 Some(Outcome::Ran(response))
             }
             Err(error) => {
-                self.request.record_response(true);
                 let commands = &self.request.commands;
                 let count = if error.is_for_first_command() {
                     commands.step_end(0)
@@ -186,7 +185,7 @@ impl Session {
             at_least: self.consistency.written,
             is_stale: self.read_point().0,
             is_fresh: self.consistency.has_read_barrier,
-            is_shard_by_shard: self.request.shard_by_shard_left > 0,
+            is_shard_by_shard: self.multi_get_backoff > 0,
             ..CommandRequest::of(commands)
         }
     }

@@ -3,10 +3,11 @@
 //! A read of keys that this node's shard owns runs on the connection, as without shards. Every other read joins the
 //! pipeline, which the service routes like the commands that write.
 
-use firn_service::redis::Watched;
+use firn_replica::shard::ShardId;
 use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::multi_get::MAX_KEYS;
 use firn_service::redis::spec::ExecMode;
+use firn_service::redis::{CommandResponse, Watched};
 
 use super::Session;
 use crate::command::{Command, CommandHandler};
@@ -15,8 +16,66 @@ use crate::wait::{Stop, WaitResult};
 
 /// With this many runs of keys of this shard and of others, the service answers `GET`s with one multi-get.
 const MIN_ALTERNATING_RUNS: usize = 4;
+/// After a multi-get that has failed or met large values, this many responses go without one. So a connection wastes
+/// at most one fetched value for each that it uses.
+const MULTI_GET_BACKOFF_RESPONSES: usize = 1_024;
 
 impl Session {
+    #[inline]
+    pub(super) fn update_multi_get_backoff(&mut self, response: &CommandResponse) {
+        self.multi_get_backoff = if response.is_shard_by_shard {
+            MULTI_GET_BACKOFF_RESPONSES
+        } else {
+            self.multi_get_backoff.saturating_sub(1)
+        };
+    }
+
+    /// Records the owner of the next plain write. Returns whether the request is still quicker shard by shard.
+    pub(super) fn stays_within_few_runs(&mut self, row: u16, args: Args<'_>) -> bool {
+        if !self.request.has_commands() {
+            return false;
+        }
+        let Some(owner) = self.only_owner(row, args) else {
+            return false;
+        };
+        let owners = &mut self.request.owners;
+        if owners.last() == Some(&owner) {
+            return true;
+        }
+        owners.push(owner);
+        owners.len() == 1 || owners.len() <= self.shared.core.shards().committer.expected_syncs()
+    }
+
+    /// The shard that owns all keys of a command, if there is one.
+    fn only_owner(&self, row: u16, args: Args<'_>) -> Option<ShardId> {
+        let shards = self.shared.core.shards();
+        let state = shards.members.shard_state().ok()?;
+        let positions = self.table.rows[usize::from(row)].key_positions(args);
+        let mut owners = positions.map(|at| {
+            shards
+                .router
+                .owner_of(&state, &self.ns.ns, args.get(at))
+                .ok()
+        });
+        let first = owners.next()??;
+        owners.all(|owner| owner == Some(first)).then_some(first)
+    }
+
+    /// Turns plain writes into a pipeline, if they should go shard by shard.
+    #[inline]
+    pub(crate) fn split_plain_by_shard(&mut self) {
+        let request = &self.request;
+        if request.owners.len() > 1
+            && request.is_plain()
+            && request.has_commands()
+            && self.caching.tracking.is_none()
+            && self.connection.watched.is_empty()
+        {
+            self.discard_plain();
+            self.request.plain_count = 0;
+        }
+    }
+
     /// Whether the `GET`s in `rest`, the remaining input, will be one multi-get. The current one then saves its own
     /// read barrier by joining them.
     pub(super) fn are_gets_alternating(&mut self, rest: &[u8]) -> bool {
@@ -24,6 +83,7 @@ impl Session {
             && !self.consistency.has_read_barrier
             && !self.consistency.stale;
         if rest.is_empty()
+            || self.multi_get_backoff > 0
             || !needs_barrier
             || self.multi.queue.is_some()
             || !self.store().is_sharded()

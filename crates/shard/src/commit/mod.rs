@@ -6,11 +6,13 @@
 //! | `step` | proposes steps in any shard |
 //! | `resolve` | waits for intents, and resolves abandoned ones |
 //! | `two_phase` | two-phase commit, with its invariants |
+//! | `contention` | estimates how long a batch over shards takes |
 //! | `write` | writes a batch to the owners of its keys |
 //! | `tickets` | the queue of conflicting transactions for keys |
 //! | `owner` | the calls that the owner of keys serves for a transaction's coordinator |
 //! | `ranges` | validates the ranges that a transaction has scanned |
 
+mod contention;
 pub(crate) mod once;
 pub mod owner;
 pub mod ranges;
@@ -29,6 +31,7 @@ use firn_store::Store;
 use firn_store::dedup::Slots;
 use parking_lot::Mutex;
 
+use crate::commit::contention::Contention;
 use crate::commit::tickets::Tickets;
 use crate::members::Members;
 use crate::routing::Router;
@@ -45,6 +48,7 @@ pub struct Committer {
     rpc: Arc<Rpc>,
     router: Arc<Router>,
     tickets: Tickets,
+    contention: Contention,
     slots: Slots,
     /// Committed transactions of this coordinator that have no intents left, and whose records are still there.
     finished: Mutex<Vec<TxnId>>,
@@ -62,6 +66,7 @@ impl Committer {
             rpc: Arc::clone(rpc),
             router: Arc::clone(router),
             tickets: Tickets::default(),
+            contention: Contention::default(),
             slots: Slots::default(),
             finished: Mutex::default(),
             resolving: Mutex::default(),

@@ -91,6 +91,12 @@ impl Committer {
         matches!(self.blocker_of(batch), Ok(None))
     }
 
+    /// The number of syncs for which a batch over shards would probably wait, including those of batches ahead of it.
+    pub fn expected_syncs(&self) -> usize {
+        self.contention
+            .expected_syncs(self.store.clock().monotonic())
+    }
+
     /// Writes a batch atomically, whichever shards own its keys.
     ///
     /// # Errors
@@ -103,6 +109,7 @@ impl Committer {
         let mut batch = Some(batch);
         let mut retry = Retry::new(&self.router);
         let mut try_number = 0;
+        let mut contender = None;
         loop {
             let error = match self.try_write(&mut batch, &retry, try_number).await {
                 Err(error) if error.is_fenced() => error,
@@ -115,6 +122,9 @@ impl Committer {
                 return Ok(Versions::ByOperation(Vec::new()));
             }
             try_number += 1;
+            if error.code == Code::KeyLocked && contender.is_none() {
+                contender = Some(self.contention.enter(self.store.clock().monotonic()));
+            }
             if error.code == Code::WrongShard {
                 retry.reroute(&self.router, error).await?;
             } else if self.store.clock().monotonic() >= retry.deadline || self.store.is_draining() {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use firn_io::rng::split_mix;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
-use firn_testkit::server::Store;
+use firn_testkit::server::{Fate, Store};
+use firn_testkit::wait::eventually;
 
 /// `#` stands for a key, and `;` separates commands.
 const STEPS: [&str; 24] = [
@@ -107,10 +108,10 @@ async fn a_mixed_pipeline_shares_its_log_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pipeline_that_alternates_between_shards_shares_its_calls() {
+async fn sets_or_gets_that_alternate_between_shards_share_their_calls() {
     let store = Store::split_at_m([1, 1]).await;
     let mut client = store.resp(0).await;
-    for round in [["INCR a", "INCR z"], ["GET a", "GET z"]] {
+    for round in [["SET a 50", "SET z 50"], ["GET a", "GET z"]] {
         let before = store.data_calls();
         client.pipeline(&round.repeat(50)).await;
         let calls = store.data_calls() - before;
@@ -196,21 +197,25 @@ async fn a_key_that_expires_during_a_transaction_over_shards_costs_no_reply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_or_slow_step_does_not_split_the_rest_of_a_pipeline_over_shards() {
+async fn a_pipeline_writes_to_a_healthy_shard_while_it_waits_for_another() {
     let store = Store::split_at_m([1, 1]).await;
-    let mut client = store.resp(0).await;
-    client.run(&["SET", "large", &"v".repeat(600_000)]).await;
-    let slow = client
-        .run(&["SCRIPT", "LOAD", "for i = 1, 1e6 do end"])
+    let mut reader = store.resp(0).await;
+    for (pipeline, value) in [
+        ("INCR a\r\nINCR z\r\nINCR b\r\nINCR y\r\nINCR c\r\n", "1"),
+        ("SET a 2\r\nSET z 2\r\nSET b 2\r\n", "2"),
+    ] {
+        store.filter_calls(|_, _, _| Fate::Refuse);
+        let mut client = store.resp(0).await;
+        client.send(pipeline.as_bytes()).await;
+        eventually("the first command is applied", async || {
+            reader.line("GET a").await == bulk(value)
+        })
         .await;
-    let writes = ["INCR a", "INCR z"].repeat(50);
-    for step in ["GET large", &format!("EVALSHA {} 0", slow.text())] {
-        let before = store.data_calls();
-        client
-            .pipeline(&[&writes[..4], &[step], &writes, &[step]].concat())
-            .await;
-        let calls = store.data_calls() - before;
-        assert!(calls < 40, "{step} took {calls} calls");
+        assert_ne!(reader.line("GET b").await, bulk(value));
+        store.heal();
+        for line in pipeline.lines() {
+            assert!(!matches!(client.reply().await, Reply::Error(_)), "{line}");
+        }
+        assert_eq!(reader.line("GET b").await, bulk(value));
     }
-    assert_eq!(client.line("GET z").await, bulk("104"));
 }

@@ -44,7 +44,7 @@ const SCAN_BYTES_PER_KEY: u64 = 4 << 10;
 /// The most memory that the scans of one transaction may take, unless the budget is smaller.
 const MAX_SCAN_BYTES: usize = 256 << 20;
 /// An attempt remembers this many of the reasons for which it was stopped.
-pub(super) const MAX_STOPS: usize = 256;
+const MAX_STOPS: usize = 256;
 
 /// A transaction's ticket. Dropping it ends its reservations.
 #[derive(Debug)]

@@ -116,7 +116,6 @@ impl Coordinator {
             caller: caller.clone(),
             request: Arc::clone(request),
             seed: self.store.random(),
-            is_ordered: false,
         };
         let footprint = self.footprint_of(request);
         let outcome = match footprint.clone() {

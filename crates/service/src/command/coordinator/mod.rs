@@ -22,7 +22,6 @@
 //! | `expiries` | converts expiries between the times of the shards |
 //! | `split` | assigns the writes of subkeys to shards |
 //! | `run` | tries, validation and retries |
-//! | `pipeline` | lets the steps of a pipeline share their tries |
 //! | `queues` | the transactions that wait for others on the same keys |
 //! | `groups` | the entry point; lets transactions on the same keys share their tries |
 //!
@@ -43,7 +42,6 @@ mod cache;
 mod expiries;
 mod fetch;
 mod groups;
-mod pipeline;
 mod queues;
 mod run;
 mod split;

@@ -17,7 +17,7 @@
 //! | `scripts` | scripts and functions: their sources, the catalog, `SCRIPT KILL` |
 //! | `ranges` | `KEYS`, `SCAN` and the range reads |
 //! | `spread` | the commands that work on keys of several shards without a transaction |
-//! | `mixed` | pipelines that alternate between shards |
+//! | `multi_get` | pipelined `GET`s that alternate between shards |
 //! | `route` | chooses the shard, and retries |
 //!
 //! # Invariants
@@ -32,7 +32,7 @@
 //!
 //! Nothing here is stored, apart from the replies of [`firn_store::dedup`].
 
-mod mixed;
+mod multi_get;
 mod ranges;
 pub(crate) mod remote;
 pub(crate) mod route;

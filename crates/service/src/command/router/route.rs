@@ -21,7 +21,6 @@ use firn_store::error::{Error, Result};
 use tokio::time::sleep;
 
 use crate::command::router::CommandRouter;
-use crate::command::router::mixed::CANDIDATES;
 use crate::command::router::remote::Sent;
 use crate::command::router::scripts::changes_stored_code;
 use crate::command::router::spread::{flushes, spread_of_keys, spread_without_keys};
@@ -64,20 +63,15 @@ impl CommandRouter {
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
     ) -> Result<CommandResponse, CommandError> {
-        let mut failed_count = None;
-        for is_included in CANDIDATES {
-            let Some(run) = self.mixed_run(request, is_included) else {
-                break;
-            };
-            if failed_count.replace(run.count) != Some(run.count)
-                && let Some(response) =
-                    Box::pin(self.run_mixed(caller, request, &run, unblock)).await?
-            {
-                return Ok(response);
-            }
+        let gets = self.alternating_gets(request);
+        if let Some(count) = gets
+            && let Ok(response) = Box::pin(self.multi_get(caller, request, count)).await
+        {
+            return Ok(response);
         }
+        // Shard by shard, a failure hits only its own commands.
         let mut response = self.run_at_first_owner(caller, request, unblock).await?;
-        response.is_shard_by_shard = failed_count.is_some();
+        response.is_shard_by_shard = gets.is_some();
         Ok(response)
     }
 
