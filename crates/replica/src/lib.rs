@@ -52,16 +52,17 @@
 //! failures and partitions, reproducibly from a seed.
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `planted`, `tasks`, `sim_control`,
-//! `task_report`, `batching`, `time`, `clock_offset`, `codec`, `wire`, `types`, `log_retention`, `outcome`,
-//! `request_id`, `receipts`, `observation`, `condition_keys`, `index_marks`, `shard`, `command`, `history`, `digest`,
-//! `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`, `machine`, `adopt`, `transport`,
-//! `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::patience`, `raft::log`,
+//! `cancellation`, `task_report`, `batching`, `time`, `clock_offset`, `codec`, `wire`, `types`, `log_retention`,
+//! `outcome`, `request_id`, `receipts`, `observation`, `condition_keys`, `index_marks`, `shard`, `command`, `history`,
+//! `digest`, `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`, `machine`, `adopt`,
+//! `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::patience`, `raft::log`,
 //! `raft::machine`, `raft::learners`, `raft::net`, `replicator`, `node`.
 
 #![deny(missing_docs)]
 
 pub mod adopt;
 mod batching;
+pub mod cancellation;
 mod change_index;
 pub mod check;
 mod clock_offset;

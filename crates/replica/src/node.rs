@@ -62,6 +62,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::cancellation;
 use crate::clock_offset::ClockOffset;
 use crate::command::Write;
 use crate::error::{Error, Result};
@@ -499,7 +500,8 @@ impl Node {
                 let before = self.inner.term_and_leader();
                 match attempt().await {
                     Err(error @ (Error::NotLeader { .. } | Error::NoQuorum))
-                        if !self.inner.is_closed.load(Ordering::Acquire) =>
+                        if !self.inner.is_closed.load(Ordering::Acquire)
+                            && !cancellation::is_cancelled() =>
                     {
                         let (term, _) = self.inner.term_and_leader();
                         if self.inner.is_isolated_in(term) {

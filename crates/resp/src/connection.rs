@@ -195,6 +195,9 @@ impl Connection {
                 }
             }
             if !self.has_command {
+                if self.session.cancellation.is_cancelled() {
+                    return self.submit_then(Next::Close);
+                }
                 let error = self.protocol_error.take();
                 match error.map_or_else(|| self.parser.next(&self.buffer), Err) {
                     Ok(ParseStatus::Request) => self.has_command = true,
@@ -683,8 +686,9 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
 }
 
 impl Drop for Connection {
-    /// Counts the last commands, and ends subscriptions, monitoring and tracking, however the connection ended.
+    /// Completes the last commands, and ends subscriptions, monitoring and tracking, however the connection ended.
     fn drop(&mut self) {
+        self.session.publish_last_events();
         self.session.count_commands(None);
         stop_listening(&mut self.session);
     }

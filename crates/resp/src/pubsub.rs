@@ -157,14 +157,12 @@ pub(crate) fn publish(s: &mut Session, args: Args<'_>) -> CommandResult {
     if s.shared.is_reserved(message) {
         return Err(command_error(RESERVED_MESSAGE));
     }
-    // In a cluster, `publish_all` checks. A transaction has sent its messages to the other nodes by now.
+    // In a cluster, `publish_all` checks. A transaction has sent its messages by now.
     if s.shared.relay.is_none() {
         s.shared.broker.check_channel(message, &s.client)?;
     }
     let receivers = match s.shared.relay {
-        Some(_) if s.multi.is_in_exec => {
-            s.multi.remote_receivers + s.shared.broker.publish(message)
-        }
+        Some(_) if s.multi.is_in_exec => s.multi.receivers,
         Some(_) => {
             s.add_message(args);
             return Ok(());

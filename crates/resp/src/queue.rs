@@ -1,5 +1,7 @@
 //! The state of a `MULTI` transaction before and during `EXEC`.
 
+use std::collections::VecDeque;
+
 use firn_service::Core;
 use firn_service::redis::CommandList;
 use firn_service::redis::args::Args;
@@ -73,6 +75,14 @@ pub struct Executed {
     /// The index of the next command, and the replies of all commands before it.
     pub(crate) next: usize,
     pub(crate) done: Vec<u8>,
-    /// For the next `PUBLISH` commands, whose messages the other nodes already have: their receivers there.
-    pub(crate) receivers: std::collections::VecDeque<usize>,
+    pub(crate) receivers: Receivers,
+}
+
+/// The receivers of the messages that a transaction has published ahead of their commands.
+#[derive(Debug, Default)]
+pub(crate) struct Receivers {
+    /// One for each message, including those of scripts and notifications.
+    pub(crate) counts: Vec<usize>,
+    /// For each of the next `PUBLISH` commands, its index in `counts`.
+    pub(crate) indexes: VecDeque<usize>,
 }

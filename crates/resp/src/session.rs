@@ -21,6 +21,7 @@ pub(crate) mod replies;
 mod requests;
 mod sharded;
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_replica::cancellation::Cancellation;
 use firn_service::access::rate_limit;
 use firn_service::budget::{self, Charge};
 use firn_service::error::Error;
@@ -65,7 +67,7 @@ pub use firn_service::redis::error::{
 };
 
 /// The result of a request.
-type CallResult = Result<CommandResponse, CommandError>;
+pub(crate) type CallResult = Result<CommandResponse, CommandError>;
 
 /// The state of the current command's request to the executor.
 #[derive(Debug)]
@@ -117,6 +119,8 @@ pub struct Session {
     pub(crate) charges: Charges,
     /// Whether to close the connection after sending the replies.
     pub closing: bool,
+    /// Once it is set, no further command starts.
+    pub(crate) cancellation: Cancellation,
     /// The commands that have no reply yet.
     pub(crate) request: Request,
     pub(crate) refused: Refused,
@@ -194,8 +198,11 @@ pub struct Multi {
     pub is_in_exec: bool,
     /// Inside `EXEC`: the time of the transaction, in Unix microseconds.
     pub(crate) time_micros: Option<u64>,
-    /// Inside `EXEC`: the number of receivers that the current `PUBLISH` had on the other nodes.
-    pub(crate) remote_receivers: usize,
+    /// Inside `EXEC`, on a node: the number of receivers that the current `PUBLISH` had.
+    pub(crate) receivers: usize,
+    /// Inside `EXEC`: for each connection or server command that is left, the events that must follow its message. A
+    /// leader of 0.1.3 reports no places, so all its events go first.
+    pub(crate) later_events: VecDeque<Vec<Event>>,
 }
 
 /// The memory of what a connection has asked the server to keep.
@@ -316,6 +323,7 @@ impl Session {
             reply_mode: ReplyMode::On,
             subscriptions: Subscriptions::default(),
             closing: false,
+            cancellation: Cancellation::current(),
             request: Request::default(),
             refused: Refused::default(),
             multi_get_backoff: 0,
@@ -756,6 +764,24 @@ impl Session {
             // Each node answers in order, so the last answers cover the earlier ones.
             self.relayed = self.shared.publish_events(&events).or(self.relayed.take());
         }
+    }
+
+    /// When the connection ends: publishes the pending events as soon as their writes are acknowledged.
+    pub(crate) fn publish_last_events(&mut self) {
+        if !self.has_events() {
+            return;
+        }
+        let Some(unsynced) = self.take_unsynced() else {
+            return self.acked();
+        };
+        let mut events = self.take_events();
+        let shared = Arc::clone(&self.shared);
+        unsynced.ticket.on_ack(Box::new(move |synced| {
+            if synced.is_err() {
+                events.truncate(unsynced.earlier_events);
+            }
+            shared.publish_events(&events);
+        }));
     }
 
     /// Waits for the sync that the buffered replies depend on.

@@ -359,6 +359,13 @@ impl Shared {
     /// nodes, if anything was sent to them.
     pub fn publish_events(&self, events: &[Event]) -> Option<Answers> {
         let mut relayed = wire::Messages::default();
+        self.deliver_events(events, &mut relayed);
+        let relay = self.relay.as_ref().filter(|_| !relayed.is_empty())?;
+        Some(relay.send(relayed.into()))
+    }
+
+    /// Publishes events on this node, and collects their messages for the others.
+    pub(crate) fn deliver_events(&self, events: &[Event], relayed: &mut wire::Messages) {
         for event in events {
             if let Some(args) = event.command() {
                 let now = self.core.store().clock().unix_ms();
@@ -374,8 +381,6 @@ impl Shared {
                 }
             });
         }
-        let relay = self.relay.as_ref().filter(|_| !relayed.is_empty())?;
-        Some(relay.send(relayed.into()))
     }
 }
 

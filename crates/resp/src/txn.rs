@@ -2,7 +2,7 @@
 //!
 //! `WATCH` records the published version of a key. `EXEC` runs the queued data commands as one transaction,
 //! and replies null if a watched key has changed. Queued connection and server
-//! commands run afterwards, and only if the transaction committed.
+//! commands run afterwards, and only if the transaction committed. All messages keep the order of their commands.
 //!
 //! For an absent key it records the store's version, so that `EXEC` finds out if the key has existed since. For a
 //! stream it records a digest, so that the work of its consumers does not count as a change.
@@ -16,6 +16,7 @@ use firn_service::redis::{CommandRequest, Form, Watched};
 use crate::command::CommandHandler;
 use crate::parse::Args;
 use crate::queue::{Executed, Queue};
+use crate::session::nodes::is_publish;
 use crate::session::{
     CommandError, CommandResult, Session, command_error, command_error_with, read_or_stop,
 };
@@ -208,13 +209,18 @@ fn start_exec(s: &mut Session) -> SessionResult {
             s.record_writes(command, args);
         }
     }
-    let asks_for_time = commands
-        .rows()
-        .any(|(row, _)| s.table.rows[usize::from(row)].name == "time");
-    let time_flag = if asks_for_time { notify::TIME } else { 0 };
+    let mut flags = 0;
+    for (row, _) in commands.rows() {
+        let command = &s.table.rows[usize::from(row)];
+        if command.name == "time" {
+            flags |= notify::TIME;
+        } else if is_publish(command) {
+            flags |= notify::PLACE;
+        }
+    }
     s.multi.time_micros = None;
     Err(s.start_call(|s| CommandRequest {
-        notify_flags: s.notify_flags | time_flag,
+        notify_flags: s.notify_flags | flags,
         watched: s.connection.watched.clone(),
         ..s.request_for(commands, Form::Transaction)
     }))
@@ -267,6 +273,9 @@ fn finish_exec(s: &mut Session, executed: Executed) -> SessionResult {
             Err(Stop::Command(error)) => s.write_error(error),
         }
         s.take_answers();
+        if let Some(events) = s.multi.later_events.pop_front() {
+            s.add_events(events);
+        }
         s.count_queued(row, &s.out.bytes[reply_at..]);
         done.extend(s.out.bytes.drain(reply_at..));
     }

@@ -1,44 +1,31 @@
-//! Drops the requests of clients that have left.
+//! [Cancels](firn_replica::cancellation) the requests of clients that have left.
 //!
-//! A server may hold a request for longer than its client waits. The client has then closed the connection, and may
-//! have written a newer value. The old request must not follow it.
-//!
-//! A connection does not read while its request is running. So its socket is checked in two cases:
-//!
-//! * One of its writes has been [waiting](firn_service::waiting) for [`WAIT_BEFORE_CHECK`], whatever for.
-//! * The node is [interrupted](Node::is_interrupted). After a freeze, even a request that it has just read may be old.
-//!
-//! At other times a client that has closed only its sending half gets its replies.
+//! A connection does not read while its request is running. So all sockets are checked while the node is
+//! [interrupted](Node::is_interrupted): after a freeze, even a request that it has just read may be old. A request that
+//! waits for another shard checks its own.
 //!
 //! A client's close arrives behind its data, so it is not seen if that data overflows the socket's receive buffer.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::os::fd::RawFd;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Poll, ready};
 use std::time::Duration;
 
 use firn_io::hangup::have_peers_closed;
 use firn_replica::Node;
-use firn_service::waiting;
+use firn_replica::cancellation::Cancellation;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-/// The interval between checks. It takes two to drop a connection, so that a request that needs no leader is answered.
+/// The interval between checks. It takes two to cancel, so that a transfer of the leadership cancels nothing.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Longer than a write takes on a healthy server.
-const WAIT_BEFORE_CHECK: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 struct Connection {
     socket: RawFd,
     /// Whether the last check found that the client had left.
     was_closed: bool,
-    /// Dropping this ends the connection.
-    _keep: oneshot::Sender<()>,
+    cancellation: Cancellation,
 }
 
 #[derive(Debug, Default)]
@@ -56,29 +43,27 @@ struct Registration(Arc<Departures>, u64);
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.0.0.lock().open.remove(&self.1);
+        if let Some(connection) = self.0.0.lock().open.remove(&self.1) {
+            // A request with a task of its own can outlive the socket.
+            connection.cancellation.cancel();
+        }
     }
 }
 
 impl Departures {
-    /// Runs `connection`, which serves `socket`, until it ends or its client is found to have left.
+    /// Runs `connection`, which serves `socket`.
     pub(crate) async fn serve(
         self: Arc<Self>,
         socket: RawFd,
         connection: impl Future<Output = ()>,
     ) {
-        let (keep, dropped) = oneshot::channel();
+        let cancellation = Cancellation::of_client(move || have_peers_closed(&[socket]) == [true]);
         let _registration = self.register(Connection {
             socket,
             was_closed: false,
-            _keep: keep,
+            cancellation: cancellation.clone(),
         });
-        let connection = pin!(connection);
-        tokio::select! {
-            biased;
-            _ = dropped => tracing::debug!("dropped the requests of a client that has left"),
-            () = until_write_is_abandoned(socket, connection) => {}
-        }
+        cancellation.scope(connection).await;
     }
 
     fn register(self: Arc<Self>, connection: Connection) -> Registration {
@@ -90,16 +75,16 @@ impl Departures {
         Registration(self, id)
     }
 
-    /// Ends the connections that this check and the previous one have found closed.
+    /// Cancels the connections that this check and the previous one have found closed.
     fn check(&self) {
         let open = &mut self.0.lock().open;
         let sockets: Vec<RawFd> = open.values().map(|it| it.socket).collect();
-        let mut closed = have_peers_closed(&sockets).into_iter();
-        open.retain(|_, connection| {
-            let is_closed = closed.next().unwrap_or(false);
-            let was_closed = std::mem::replace(&mut connection.was_closed, is_closed);
-            !(is_closed && was_closed)
-        });
+        for (connection, is_closed) in open.values_mut().zip(have_peers_closed(&sockets)) {
+            if is_closed && connection.was_closed {
+                connection.cancellation.cancel();
+            }
+            connection.was_closed = is_closed;
+        }
     }
 
     /// Checks the connections whenever the node is interrupted. Never ends.
@@ -113,32 +98,6 @@ impl Departures {
     }
 }
 
-/// Runs `connection` until it ends, or its client has left while a write waits.
-pub(crate) async fn until_write_is_abandoned(
-    socket: RawFd,
-    mut connection: Pin<&mut impl Future<Output = ()>>,
-) {
-    // It is set again only after it has fired, and not for each write.
-    let mut timer = pin!(sleep(WAIT_BEFORE_CHECK));
-    poll_fn(|cx| {
-        let (polled, waiting_since) = waiting::observe(|| connection.as_mut().poll(cx));
-        let (Poll::Pending, Some(since)) = (polled, waiting_since) else {
-            return polled;
-        };
-        loop {
-            ready!(timer.as_mut().poll(cx));
-            let now = Instant::now();
-            let first_check = since + WAIT_BEFORE_CHECK;
-            if now >= first_check && have_peers_closed(&[socket]) == [true] {
-                tracing::debug!("dropped the waiting write of a client that has left");
-                return Poll::Ready(());
-            }
-            timer.as_mut().reset(first_check.max(now + CHECK_INTERVAL));
-        }
-    })
-    .await;
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsRawFd as _;
@@ -149,7 +108,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_connection_whose_client_has_left_is_dropped() {
+    async fn only_a_connection_whose_client_has_left_is_cancelled() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let departures = Arc::new(Departures::default());
         let mut connections = Vec::new();
@@ -163,7 +122,9 @@ mod tests {
             let socket = stream.as_raw_fd();
             let waiting = async move {
                 let _stream = stream;
-                std::future::pending().await
+                while !Cancellation::current().is_cancelled() {
+                    tokio::task::yield_now().await;
+                }
             };
             let task = tokio::spawn(Arc::clone(&departures).serve(socket, waiting));
             connections.push((client, task));

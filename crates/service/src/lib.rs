@@ -46,7 +46,7 @@ pub use firn_store::access::Caller;
 pub use firn_store::idempotency::IdempotencyKey;
 pub use firn_store::{
     access, agreement, backend as store, backoff, budget, dedup, error, expiry, fingerprint,
-    limits, range, standing, txn, waiting,
+    limits, range, standing, txn,
 };
 pub use service::{
     Consistency, Core, DEFAULT_NAMESPACE, INLINE_WRITE_BYTES, Parts, Service, durability_name,

@@ -181,6 +181,13 @@ fn position(index: usize) -> u32 {
     u32::try_from(index).unwrap_or(u32::MAX)
 }
 
+/// The refusal of a request that was [cancelled](firn_replica::cancellation) before it started.
+pub fn client_left() -> Error {
+    let detail = "the client closed its connection while the request waited for a leader; nothing was written. Send it \
+                  again, and keep the connection open until the reply";
+    Error::new(Code::NoLeader, detail)
+}
+
 /// The error for a batch that reached the log but was not acknowledged. It may or may not have been written.
 pub fn unacknowledged(error: Option<EngineError>) -> Error {
     match error {

@@ -22,7 +22,7 @@
 //! | `store` | [`Store`]: reads, writes, namespaces and stored users |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `backoff`, `limits`,
-//! `budget`, `pool`, `backpressure`, `dedup`, `waiting`, `access`, `expiry`, `range`, `fingerprint`, `idempotency`,
+//! `budget`, `pool`, `backpressure`, `dedup`, `access`, `expiry`, `range`, `fingerprint`, `idempotency`,
 //! `permit`, `backend`, `watch`, `txn`, `agreement`, `standing`, `store`, `testing`.
 #![deny(missing_docs)]
 
@@ -46,7 +46,6 @@ pub mod store;
 #[doc(hidden)]
 pub mod testing;
 pub mod txn;
-pub mod waiting;
 pub mod watch;
 
 pub use store::Store;

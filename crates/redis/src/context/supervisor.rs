@@ -43,14 +43,16 @@ impl Supervisor {
         self.is_retrying.store(is_retrying, Ordering::Relaxed);
     }
 
-    /// Resolves once the request runs again after a conflict, and kills its script then. The first run may finish, as
-    /// in Redis, because a client may send a script and leave.
+    /// Kills a script that runs again after a conflict, and resolves then. The first run may finish, as in Redis,
+    /// because a client may send a script and leave. So may a commit that has begun.
     pub(crate) async fn stop_retry(&self) {
-        while !self.is_retrying.load(Ordering::Relaxed) {
+        loop {
+            if self.is_retrying.load(Ordering::Relaxed)
+                && let Some(killed) = &*self.running.lock()
+            {
+                return killed.store(true, Ordering::Relaxed);
+            }
             tokio::time::sleep(INTERVAL).await;
-        }
-        if let Some(killed) = &*self.running.lock() {
-            killed.store(true, Ordering::Relaxed);
         }
     }
 

@@ -13,7 +13,6 @@ use firn_store::dedup;
 use firn_store::error::{Error, Result};
 use firn_store::store::overdue::{MAX_EXPIRY_WAIT, ReadTime};
 use firn_store::txn::job::JobOptions;
-use firn_store::waiting::as_running;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
@@ -158,8 +157,8 @@ impl Redis {
                 };
             }
             if job.is_too_slow {
-                let mut script = Box::pin(self.run_slow_script(caller, job, options, unblock));
-                (job, receipt) = as_running(script.as_mut()).await?;
+                let script = Box::pin(self.run_slow_script(caller, job, options, unblock));
+                (job, receipt) = script.await?;
             }
             let Some(time) = job.awaited_time() else {
                 return job.into_answer(receipt, None).await;

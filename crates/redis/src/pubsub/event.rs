@@ -1,6 +1,7 @@
 //! Keyspace notifications, and the messages, reads and `MONITOR` entries of scripts.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 
 use firn_io::codec::{Reader, put_bytes, put_varint_u64};
 
@@ -21,6 +22,31 @@ pub struct Event {
 }
 
 impl Event {
+    /// The event of the class [`notify::PLACE`].
+    pub(crate) const PLACE: Self = Self {
+        db: 0,
+        class: notify::PLACE,
+        name: Cow::Borrowed("place"),
+        key: Vec::new(),
+    };
+
+    /// Removes and returns the events that follow each one of the class [`notify::PLACE`]. Reads stay in `events`.
+    pub fn split_at_places(events: &mut Vec<Self>) -> VecDeque<Vec<Self>> {
+        let mut later = VecDeque::<Vec<Self>>::new();
+        for event in std::mem::take(events) {
+            if event.class == notify::PLACE {
+                later.push_back(Vec::new());
+            } else if event.class != notify::READ
+                && let Some(last) = later.back_mut()
+            {
+                last.push(event);
+            } else {
+                events.push(event);
+            }
+        }
+        later
+    }
+
     /// Wraps a message that is published once the writes before it are acknowledged.
     pub fn of_message(message: Message<'_>) -> Self {
         let mut key = Vec::new();
@@ -156,6 +182,8 @@ pub mod notify {
     pub const READ: u32 = 1 << 29;
     /// Internal: a time. It is the last event of its request.
     pub const TIME: u32 = 1 << 28;
+    /// Internal: the place of a front end's command, such as `PUBLISH`, among the events of its transaction.
+    pub const PLACE: u32 = 1 << 27;
     /// `expired`.
     pub const EXPIRED: u32 = 1 << 8;
     /// Stream commands.

@@ -278,6 +278,8 @@ impl CommandList {
                     report_reads(context, args);
                 }
                 context.run_queued(command, args)?;
+            } else if context.notify_flags & notify::PLACE != 0 {
+                context.events.push(Event::PLACE);
             }
             let bytes = context.out.bytes.len() - before;
             if bytes > max_bytes {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
+use crate::cancellation;
 use crate::command::Write;
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
@@ -66,7 +67,7 @@ impl Node {
     }
 
     /// Whether requests may be waiting for longer than their clients do, because the node has no leader or has just
-    /// been frozen. A front end should then drop the requests of clients that have left.
+    /// been frozen. A front end should then cancel the requests of clients that have left.
     pub fn is_interrupted(&self) -> bool {
         let inner = &self.inner;
         let has_leader = match inner.leader() {
@@ -120,6 +121,9 @@ impl Node {
     pub fn forward(&self, call: Bytes, may_be_slow: bool) -> BoxFuture<'_, Result<Option<Bytes>>> {
         Box::pin(async move {
             self.inner.wait_thawed().await;
+            if cancellation::is_cancelled() {
+                return Ok(None);
+            }
             let Some(leader) = self.inner.forward_target() else {
                 return Ok(None);
             };

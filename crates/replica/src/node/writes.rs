@@ -13,6 +13,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
 use crate::batching::Batcher;
+use crate::cancellation::Cancellation;
 use crate::command::{self, CommandBuilder, Write};
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
@@ -56,6 +57,7 @@ pub(super) struct PendingWrite {
     writes: Vec<Write>,
     bytes: usize,
     source: Source,
+    cancellation: Cancellation,
     /// The monotonic time at which they were first queued.
     queued_at: Duration,
     /// Set if the writes were checked in the background.
@@ -143,6 +145,7 @@ impl Writes {
             writes: Vec::new(),
             bytes: 0,
             source: Source::Forwarded,
+            cancellation: Cancellation::default(),
             queued_at: Duration::MAX,
             findings: None,
             answer,
@@ -207,15 +210,22 @@ impl Inner {
         }
         self.writes.count.fetch_add(writes.len(), Ordering::AcqRel);
         let (answer, answered) = oneshot::channel();
+        let is_settlement = matches!(&writes[..], [write] if write.is_settlement());
+        let cancellation = if is_settlement {
+            Cancellation::default()
+        } else {
+            Cancellation::current()
+        };
         let pending = PendingWrite {
             writes,
             bytes,
             source,
+            cancellation,
             queued_at: self.monotonic(),
             findings: None,
             answer,
         };
-        if matches!(&pending.writes[..], [write] if write.is_settlement()) {
+        if is_settlement {
             // It overtakes its try, for which nobody may be waiting.
             self.writes.queue.items.lock().push_front(pending);
             self.writes.queue.notify.notify_one();
@@ -246,7 +256,7 @@ impl Inner {
     }
 
     /// Dequeues the writes for the next entry. Drops writes whose callers have stopped waiting: they were told that the
-    /// outcome is unknown, and the writes should not take effect much later.
+    /// outcome is unknown, and the writes should not take effect much later. Refuses those that are cancelled.
     pub(super) fn take_writes(&self) -> Vec<PendingWrite> {
         self.take_writes_up_to(MAX_BATCH_BYTES)
     }
@@ -273,7 +283,12 @@ impl Inner {
             if next.answer.is_closed() && !next.writes.is_empty() {
                 continue;
             }
-            (bytes, count) = (bytes + next.bytes, count + next.writes.len());
+            if next.cancellation.is_cancelled() {
+                let _ = next.answer.send(Err(Error::NotLeader { leader: None }));
+                continue;
+            }
+            bytes += next.bytes;
+            count += next.writes.len();
             taken.push(next);
             if bytes >= max_bytes || is_batch_full(bytes, count) {
                 break;

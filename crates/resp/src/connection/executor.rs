@@ -6,7 +6,9 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use firn_replica::cancellation::Cancellation;
 use firn_service::Service;
+use firn_service::error::client_left;
 use firn_service::forwarding::Unblock;
 use firn_service::input_buffer::Peer;
 use firn_service::redis::CommandRequest;
@@ -16,10 +18,10 @@ use super::caching;
 use super::socket::{Socket, disconnected};
 use crate::blocked::UnblockReason;
 use crate::pubsub::publish_all;
-use crate::session::Session;
 use crate::session::replies::Outcome;
+use crate::session::{CallResult, Session};
 
-/// How long a blocked command may take to leave its queue after its client is gone. Then it is dropped, so that it
+/// How long a blocked command may take to leave its queue after its client is gone. Then it is cancelled, so that it
 /// consumes no element once a leader is available again.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Replaces `LEAVE_TIMEOUT` for a command that has not yet made its first attempt to get data.
@@ -100,7 +102,9 @@ async fn write_plain(session: &mut Session) {
 async fn publish_and_reply(session: &mut Session, outcome: Outcome<'_>) {
     let count = session.request.messages_within(outcome.commands());
     let mut published = Vec::new();
-    if count > 0 {
+    if count > 0 && matches!(outcome, Outcome::Refused(..)) && session.cancellation.is_cancelled() {
+        published.resize_with(count, || Err(client_left().into()));
+    } else if count > 0 {
         // Earlier notifications go first.
         session.acked();
         let messages = &session.request.messages;
@@ -135,12 +139,12 @@ async fn wait_while_connected<T>(
 }
 
 /// Waits for a blocking command, and ends its wait if the client or the server needs that.
-async fn wait_blocked<T>(
+async fn wait_blocked(
     session: &mut Session,
     socket: &mut Socket,
-    mut call: Pin<&mut impl Future<Output = T>>,
+    mut call: Pin<&mut impl Future<Output = CallResult>>,
     unblock: &Unblock,
-) -> io::Result<T> {
+) -> io::Result<CallResult> {
     let core = session.shared.core.clone();
     let mut has_waited = false;
     if let Some(blocked) = &mut session.current.blocked {
@@ -186,14 +190,27 @@ async fn wait_blocked<T>(
         Ok((Some(outcome), _)) => Ok(outcome),
         Ok((None, false)) => Ok(call.await),
         // A client that has only closed its sending side gets the data that was there when it sent the command.
-        Ok((None, true)) if !has_waited => timeout(FIRST_TRY_TIMEOUT, call)
-            .await
-            .map_err(|_| disconnected()),
+        Ok((None, true)) if !has_waited => Ok(cancel_after(FIRST_TRY_TIMEOUT, call).await),
         gone => {
-            let _ = timeout(LEAVE_TIMEOUT, call).await;
+            if let Ok(mut response) = cancel_after(LEAVE_TIMEOUT, call).await {
+                // It may have taken an element, which has notifications.
+                session.accept(&mut response);
+            }
             Err(gone.err().unwrap_or_else(disconnected))
         }
     }
+}
+
+/// Waits for a call, which no longer starts after `limit`.
+async fn cancel_after(
+    limit: Duration,
+    mut call: Pin<&mut impl Future<Output = CallResult>>,
+) -> CallResult {
+    if let Ok(outcome) = timeout(limit, call.as_mut()).await {
+        return outcome;
+    }
+    Cancellation::current().cancel();
+    call.await
 }
 
 /// Returns `Some` if the wait must end, with `true` if the client has disconnected.

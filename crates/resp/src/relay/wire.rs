@@ -162,6 +162,10 @@ impl Messages {
         self.count += 1;
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.count as usize
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
     }

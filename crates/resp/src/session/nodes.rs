@@ -3,7 +3,6 @@
 //! A handler asks with [`Session::ask_nodes`] and is called again once the answers are there. Consecutive `PUBLISH`
 //! commands instead join the request, so that they share one round trip. So do those of a transaction.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,13 +12,14 @@ use super::{Session, command_error};
 use crate::auth::may_use;
 use crate::command::{Command, CommandHandler};
 use crate::parse::Args;
+use crate::queue::Receivers;
 use crate::relay::wire::{self, Item, Messages};
 use crate::wait::{SessionResult, Stop, WaitResult};
 
 /// How long a silent node delays a `SCAN` that has come with the cursor of another node.
 const CURSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) fn is_publish(command: &Command) -> bool {
+pub(crate) fn is_publish(command: &Command) -> bool {
     matches!(command.name, "publish" | "spublish")
 }
 
@@ -87,27 +87,36 @@ impl Session {
 
     /// Prepares a connection or server command of a committed transaction. `rest` is that command and all later ones.
     ///
-    /// A `PUBLISH` sends its message to the other nodes together with those that follow it, up to the next connection
-    /// or server command of another kind. `receivers` has the other nodes' counts for the messages sent ahead.
+    /// On a node, a `PUBLISH` sends its message together with those that follow it, up to the next connection or server
+    /// command of another kind.
     pub(crate) fn relay_queued<'a>(
         &mut self,
         command: &Command,
         rest: impl Iterator<Item = (u16, Args<'a>)>,
-        receivers: &mut VecDeque<usize>,
+        receivers: &mut Receivers,
     ) -> SessionResult {
         if self.shared.relay.is_none() || !is_publish(command) {
             return Ok(());
         }
-        if receivers.is_empty() {
-            // The transaction's notifications go first.
+        if receivers.indexes.is_empty() {
+            // The events of the earlier commands go first.
             self.need_acked()?;
             self.acked();
             let mut messages = Messages::default();
             for (row, args) in rest {
                 let command = &self.table.rows[usize::from(row)];
                 if self.may_publish(command, args) && self.may_run(row) {
+                    let place = receivers.indexes.len();
+                    receivers.indexes.push_back(messages.len());
+                    receivers.counts.resize(messages.len(), 0);
+                    receivers
+                        .counts
+                        .push(self.shared.broker.publish(message_of(args)));
                     messages.push(message_of(args));
-                    receivers.push_back(0);
+                    if let Some(events) = self.multi.later_events.get_mut(place) {
+                        self.shared
+                            .deliver_events(&std::mem::take(events), &mut messages);
+                    }
                 } else if !matches!(command.run, CommandHandler::Data(_)) {
                     break;
                 }
@@ -117,9 +126,10 @@ impl Session {
             }
         }
         if let Some(answers) = self.take_answers() {
-            wire::add_counts(receivers.make_contiguous(), &answers);
+            wire::add_counts(&mut receivers.counts, &answers);
         }
-        self.multi.remote_receivers = receivers.pop_front().unwrap_or(0);
+        let index = receivers.indexes.pop_front();
+        self.multi.receivers = index.map_or(0, |index| receivers.counts[index]);
         Ok(())
     }
 

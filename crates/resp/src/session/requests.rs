@@ -266,7 +266,7 @@ impl Session {
     }
 
     /// Applies a response to the connection's state. The caller must write the response's replies next.
-    fn accept(&mut self, response: &mut CommandResponse) {
+    pub(crate) fn accept(&mut self, response: &mut CommandResponse) {
         if let Some(Ticket::Local(ticket)) = response.ack.take() {
             self.wait_for_ticket(ticket);
         }
@@ -282,6 +282,13 @@ impl Session {
         self.consistency.has_read_barrier &= response.index.is_some();
         if let Some(micros) = Event::take_time(&mut response.events) {
             self.multi.time_micros = Some(micros);
+        }
+        if response
+            .events
+            .iter()
+            .any(|event| event.class == notify::PLACE)
+        {
+            self.multi.later_events = Event::split_at_places(&mut response.events);
         }
         self.add_events(std::mem::take(&mut response.events));
         for &calls in &response.script_calls {

@@ -54,7 +54,7 @@ impl Session {
         let mut owners = positions.map(|at| {
             shards
                 .router
-                .owner_of(&state, &self.ns.ns, args.get(at))
+                .owner_of(&state, &self.ns.namespace, args.get(at))
                 .ok()
         });
         let first = owners.next()??;

@@ -24,7 +24,6 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::departures::until_write_is_abandoned;
 use crate::drain::{Phase, reached};
 use crate::net::handshake::{self, Handshake};
 use crate::net::listen::{ConnectionLimiter, ConnectionSlot};
@@ -210,14 +209,9 @@ async fn serve_stream(
         stream: Box::new(stream),
     };
     let connection = frontend.serve(client, counters);
-    if frontend.core().store().is_node() {
-        Arc::clone(&metrics.departures)
-            .serve(socket, connection)
-            .await;
-    } else {
-        // Only a node can be interrupted, and looking for that has a cost for each request.
-        until_write_is_abandoned(socket, std::pin::pin!(connection)).await;
-    }
+    Arc::clone(&metrics.departures)
+        .serve(socket, connection)
+        .await;
 }
 
 /// An accepted socket for a worker, with its connection slot and its shutdown guard.

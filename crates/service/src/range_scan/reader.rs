@@ -3,26 +3,31 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
 use firn_engine::ScanOptions;
 use firn_redis::Redis;
 use firn_redis::kv_view::collections::{Detail, TypedValues};
+use firn_replica::cancellation::Cancellation;
 use firn_shard::Shards;
 use firn_shard::scan::Scanner;
 use firn_shard::scan::range::{ScanReader, ShardedEntries, ShardedScan};
 use firn_store::access::{Caller, Right};
 use firn_store::backend::ScopedNamespace;
-use firn_store::error::Result;
+use firn_store::error::{Error, Result};
 use firn_store::permit::Permit;
 use firn_store::range::{Bounds, span_of};
 use firn_store::store::read::CollectionSnapshot;
-use firn_store::{Store, limits, waiting};
+use firn_store::{Store, limits};
 
 use crate::range_scan::query::RangeQuery;
 use crate::range_scan::scan::{RangeScan, Sink, Source};
 use crate::range_scan::snapshots::Snapshots;
+
+/// How often a count looks whether its client has left.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Opens scans, of this server's data or over shards.
 #[derive(Debug)]
@@ -112,10 +117,18 @@ impl RangeReader {
         if !scan.query.count_only {
             return Ok(scan);
         }
-        // A count sends nothing for a long time. As for a waiting write, the connection must check for its client.
+        // A count sends nothing for a long time, so no failed write would show that its client has left.
         let mut count = Box::pin(Box::new(scan).fill_async(usize::MAX));
-        let (scan, counted) = waiting::as_write(count.as_mut()).await?;
-        counted.map(|()| *scan)
+        let cancellation = Cancellation::current();
+        while !cancellation.is_cancelled() {
+            if let Ok(filled) = tokio::time::timeout(CLIENT_CHECK_INTERVAL, &mut count).await {
+                let (scan, counted) = filled?;
+                return counted.map(|()| *scan);
+            }
+            cancellation.cancel_if_client_left();
+        }
+        let detail = "the count was stopped, because its client closed the connection; keep it open until the reply";
+        Err(Error::new(Code::Cancelled, detail))
     }
 
     /// Opens a scan. A page is also read.

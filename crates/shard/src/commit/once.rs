@@ -145,6 +145,7 @@ impl Committer {
                 Ok(Outcome::Withdrawn | Outcome::Forgotten) | Err(_) => return Err(unknown),
                 Ok(outcome) => return C::result_of(outcome),
             }
+            self.rpc.cancel_if_client_left(sent_at);
             if now() >= deadline {
                 return Err(unavailable(
                     shard,

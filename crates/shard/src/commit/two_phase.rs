@@ -26,6 +26,7 @@ use std::sync::{Arc, Weak};
 use firn_api::code::Code;
 use firn_engine::Commit;
 use firn_replica::Outcome;
+use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{
     Bug, {self},
 };
@@ -64,7 +65,12 @@ pub struct CommitTry {
     /// Ranges that must be unchanged once all parts are prepared.
     pub ranges: ScannedRanges,
     /// Each lives for as long as its client waits. The try is aborted if one leaves before the decision.
-    pub clients: Vec<Weak<()>>,
+    pub clients: Vec<Weak<Cancellation>>,
+}
+
+/// Whether one of [`CommitTry::clients`] has left.
+pub fn has_left(client: &Weak<Cancellation>) -> bool {
+    client.upgrade().is_none_or(|client| client.is_cancelled())
 }
 
 /// The error of a try that wrote nothing and is worth repeating.
@@ -135,11 +141,14 @@ impl Committer {
             let mut prepared = Vec::new();
             let decided = async {
                 let parts = participants.iter().map(|shard| (*shard, &shares[shard]));
-                self.prepare_all((txn, ticket), parts, is_ordered, &mut prepared)
-                    .await?;
+                let clients: Vec<_> = this_try.clients.iter().filter_map(Weak::upgrade).collect();
+                let cancellation = Cancellation::any_of(clients.iter().map(Arc::as_ref));
+                drop(clients);
+                let preparing = self.prepare_all((txn, ticket), parts, is_ordered, &mut prepared);
+                cancellation.scope(preparing).await?;
                 self.check_ranges(&this_try.ranges, Some(txn.id)).await?;
                 self.store.backend.wait_thawed().await;
-                if this_try.clients.iter().any(|it| it.strong_count() == 0) {
+                if this_try.clients.iter().any(has_left) {
                     return Err(aborted("its client has left"));
                 }
                 self.decide(txn, ticket, own, this_try.at_commit, &participants)

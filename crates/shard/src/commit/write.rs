@@ -2,13 +2,13 @@
 //! commit. A try that a fence refuses has written nothing, and is repeated with newer routes.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Commit, Durability};
 use firn_replica::Outcome;
+use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{
     Bug, {self},
 };
@@ -22,7 +22,6 @@ use firn_store::dedup::RequestId;
 use firn_store::error::{Error, Result, unacknowledged};
 use firn_store::idempotency::{StoredResult, WrittenVersions};
 use firn_store::store::write::Versions;
-use firn_store::waiting::as_write;
 use tokio::time::sleep;
 
 use crate::commit::Committer;
@@ -102,7 +101,7 @@ impl Committer {
     /// # Errors
     /// A write failure, or a failed condition with its index among the batch's conditions.
     pub fn write_to_shards(self: &Arc<Self>, batch: Batch) -> BoxFuture<'_, Result<Versions>> {
-        Box::pin(async move { as_write(pin!(self.write_with_retries(batch))).await })
+        Box::pin(self.write_with_retries(batch))
     }
 
     async fn write_with_retries(self: &Arc<Self>, batch: Batch) -> Result<Versions> {
@@ -177,7 +176,7 @@ impl Committer {
             });
         }
         let committer = Arc::clone(self);
-        let client = Arc::new(());
+        let client = Arc::new(Cancellation::current());
         let this_try = CommitTry {
             number: try_number,
             ticket: None,

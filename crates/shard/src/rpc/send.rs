@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_replica::cancellation::{self, Cancellation};
 use firn_replica::shard::ShardId;
 use firn_replica::transport::BoxFuture;
 use firn_replica::transport::TransportError;
 use firn_store::backoff::Backoff;
-use firn_store::error::{Error, Result};
+use firn_store::error::{Error, Result, client_left};
 use tokio::time::sleep;
 
 use crate::members::list::{ShardMember, unavailable};
@@ -19,8 +20,29 @@ use crate::rpc::transport::ShardPeer;
 /// The first and the longest pause before a call is sent to another node.
 const MIN_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
+/// A shard that serves no call for so long is down, and is not only changing its leader on request.
+const MIN_OUTAGE: Duration = Duration::from_millis(250);
 
 impl Rpc {
+    /// Call this before a retry, if a shard has served no call since the monotonic time `since`.
+    pub fn cancel_if_client_left(&self, since: Duration) {
+        if self.store.clock().monotonic() >= since + MIN_OUTAGE {
+            Cancellation::current().cancel_if_client_left();
+        }
+    }
+
+    /// Call this before a write goes to a shard.
+    ///
+    /// # Errors
+    /// The request is cancelled.
+    pub async fn require_client(&self) -> Result<()> {
+        self.store.backend.wait_thawed().await;
+        if cancellation::is_cancelled() {
+            return Err(client_left());
+        }
+        Ok(())
+    }
+
     /// Sends a call to a shard, which may be this node's own.
     ///
     /// # Errors
@@ -82,10 +104,14 @@ impl Rpc {
         call: &dyn AnyCall,
     ) -> Result<(ShardPeer, AnyValue)> {
         let properties = call.properties();
-        let deadline = self.store.clock().monotonic() + self.members.request_timeout();
+        let began = self.store.clock().monotonic();
+        let deadline = began + self.members.request_timeout();
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut may_have_changed = false;
         loop {
+            if !properties.is_repeatable {
+                self.require_client().await?;
+            }
             let error = match self.send_once(shard, call).await {
                 Ok(served) => return Ok(served),
                 Err(error) => error,
@@ -109,6 +135,7 @@ impl Rpc {
                 });
             }
             sleep(delay).await;
+            self.cancel_if_client_left(began);
         }
     }
 

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_io::rng::{Rng, SeededEntropy};
+use firn_replica::cancellation::Cancellation;
 use firn_resp::Frontend;
 use firn_resp::connection::Accepted;
 use firn_resp::host::NoTelemetry;
@@ -49,11 +50,13 @@ pub(super) struct Clients {
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-struct Connection {
+pub(super) struct Connection {
     id: u64,
-    node: Endpoint,
-    reader: ReadHalf<DuplexStream>,
-    writer: WriteHalf<DuplexStream>,
+    pub(super) node: Endpoint,
+    pub(super) reader: ReadHalf<DuplexStream>,
+    pub(super) writer: WriteHalf<DuplexStream>,
+    /// A server sets it only during an outage. Here it may be set at any moment.
+    pub(super) cancellation: Cancellation,
 }
 
 /// A pipeline as bytes.
@@ -192,7 +195,7 @@ impl Clients {
         }
     }
 
-    fn connect(&self, rng: &mut Rng) -> Option<Connection> {
+    pub(super) fn connect(&self, rng: &mut Rng) -> Option<Connection> {
         let node = self.access.any_node(rng)?;
         if !self.upgraded.lock().allow(&self.access.nodes, &node) {
             return None;
@@ -200,7 +203,7 @@ impl Clients {
         self.connect_to(node, rng)
     }
 
-    fn connect_to(&self, node: Endpoint, rng: &mut Rng) -> Option<Connection> {
+    pub(super) fn connect_to(&self, node: Endpoint, rng: &mut Rng) -> Option<Connection> {
         // A node that lacks the namespace would create it on the blocking pool, which cannot wait here.
         node.node.db().namespace(SECOND_DATABASE).ok()?;
         // A server does this when it starts.
@@ -214,14 +217,16 @@ impl Clients {
             certificate_name: None,
         };
         let frontend = self.frontend_of(&node);
-        node.process
-            .spawn(frontend.serve(accepted, frontend.add_thread()));
+        let cancellation = Cancellation::of_client(|| false);
+        let serving = frontend.serve(accepted, frontend.add_thread());
+        node.process.spawn(cancellation.clone().scope(serving));
         let (reader, writer) = tokio::io::split(stream);
         Some(Connection {
             id: self.tick(),
             node,
             reader,
             writer,
+            cancellation,
         })
     }
 
@@ -289,7 +294,10 @@ impl Clients {
                     .push(describe("the connection was closed"));
             }
             Some(Ok(())) => self.count("pipelines whose node died"),
-            None => self.count("pipelines whose client left"),
+            None => {
+                connection.cancellation.cancel();
+                self.count("pipelines whose client left");
+            }
         }
         let mut rest = &replies[..];
         for ((request, begin), count) in requests.iter().zip(begins).zip(encoded.counts) {
@@ -348,7 +356,7 @@ impl Clients {
     }
 
     /// Reads replies, each with its tick, until there are `expected` or the connection is closed.
-    async fn receive(
+    pub(super) async fn receive(
         &self,
         reader: &mut ReadHalf<DuplexStream>,
         expected: usize,

@@ -7,9 +7,11 @@
 //! | `generator` | makes pipelines |
 //! | `judge` | matches replies with commands, and checks the history of each pair |
 //! | `clients` | connections, which cut their bytes at random places and sometimes leave |
+//! | `departures` | clients that leave during a write with messages, and their judge |
 //! | [`swarm`] | one run: no faults, then brief outages, then all faults |
 
 mod clients;
+mod departures;
 mod generator;
 mod judge;
 mod model;

@@ -1,9 +1,10 @@
-//! One run of pipelines, on one cluster or on shards. Every reply must be true in all three phases.
+//! One run of pipelines, on one cluster or on shards. Every reply must be true in all phases.
 //!
 //! 1. *No faults.* No connection is closed, and only a rate limit refuses a valid command.
 //! 2. *Brief outages,* one at a time. If all nodes have a quorum again within half of the request timeout, no surviving
 //!    node closes a connection.
 //! 3. *The faults of the seed,* which may last and overlap. Then the store is healed, and every key is read.
+//! 4. *Departures,* while no node fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, WRITE_TIMEOUT};
 use crate::pipelines::clients::{Clients, SECOND_DATABASE};
+use crate::pipelines::departures;
 use crate::pipelines::model::MIDDLE_KEY;
 use crate::shards::operator::start_move;
 use crate::shards::store::{Store, StorePlan, ask};
@@ -114,6 +116,10 @@ pub async fn run(mut plan: PipelinePlan) -> Report {
         without_faults(&plan, store, &clients).await?;
         with_brief_outages(&plan, store, &clients).await?;
         with_all_faults(&plan, store, &clients, report).await?;
+        if !plan.has(Fault::RateLimit) && store.violations().is_empty() {
+            let rng = Rng::new(store.rng.next_u64());
+            store.supervise(departures::run(&clients, rng)).await??;
+        }
         report.events.append(&mut clients.events.lock());
         let judge = clients.judge.lock();
         report.counts = judge.counts;

@@ -1,13 +1,11 @@
 //! Handles to writes in flight.
 
-use std::pin::pin;
-
 use firn_engine::Commit;
+use firn_replica::cancellation::Cancellation;
 use firn_replica::tasks;
 use tokio::sync::oneshot;
 
 use crate::error::{Result, unacknowledged};
-use crate::waiting::as_write;
 
 /// The outcome of a submitted write.
 #[derive(Debug)]
@@ -31,6 +29,7 @@ impl Ticket {
     /// Runs a write to the cluster in a task of its own, which ends if the ticket is dropped.
     pub fn spawn(write: impl Future<Output = Result<WriteOutcome>> + Send + 'static) -> Self {
         let (mut sender, receiver) = oneshot::channel();
+        let write = Cancellation::current().scope(write);
         tasks::spawn(async move {
             let outcome = tokio::select! {
                 biased;
@@ -77,9 +76,7 @@ impl Ticket {
                 let commit = Ok(commit.map_err(|error| unacknowledged(Some(error)))?);
                 Ok(WriteOutcome { index: 0, commit })
             }
-            Self::Node(receiver) => as_write(pin!(receiver))
-                .await
-                .unwrap_or_else(|_| Err(unacknowledged(None))),
+            Self::Node(receiver) => receiver.await.unwrap_or_else(|_| Err(unacknowledged(None))),
         }
     }
 

@@ -338,6 +338,7 @@ mod tests {
                 is_forwarded: false,
             },
             reply: None,
+            cancellation: Default::default(),
             runtime: None,
             turn: None,
             is_woken: false,

@@ -4,7 +4,6 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::marker::PhantomData;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Waker};
@@ -14,6 +13,7 @@ use firn_api::code::Code;
 use firn_engine::watch::Step as WatchStep;
 use firn_engine::{Change, Durability, Watch, WatchOptions};
 use firn_io::clock::Clock;
+use firn_replica::cancellation::{self, Cancellation, shielded};
 use firn_replica::task_report::TaskEvent;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -24,7 +24,7 @@ use crate::backend::Backend;
 use crate::backend::batch::Batch;
 use crate::backend::write::{PendingCommit, Receipt, WriteMode};
 use crate::backpressure::{Backpressure, is_overload};
-use crate::error::{Result, unacknowledged};
+use crate::error::{Result, client_left, unacknowledged};
 use crate::pool::Pool;
 use crate::txn::group::Group;
 pub use crate::txn::group::is_caused_by_content;
@@ -32,7 +32,6 @@ use crate::txn::job::{Finished, Job, JobOptions, JobStep, Member, Turn, Txn};
 use crate::txn::latch::Latches;
 use crate::txn::reservation::Reservations;
 use crate::txn::waiters::{KeyName, Waiters};
-use crate::waiting::as_write;
 
 /// The name of the task that wakes blocked jobs.
 pub const WAKEUP_TASK: &str = "blocked_client_wakeup";
@@ -127,6 +126,7 @@ impl<J: Job> Running<'_, J> {
         let lost = || match self.executor.pool.lost_job() {
             // Its group may have run on a thread that has stopped, with the writes on their way.
             error if error.code == Code::ShuttingDown => unacknowledged(None),
+            _ if cancellation::is_cancelled() => client_left(),
             error => error,
         };
         let (job, receipt) = (&mut self.result).await.map_err(|_| lost())??;
@@ -197,13 +197,14 @@ impl Executor {
             job,
             options,
             reply: Some(reply),
+            cancellation: Cancellation::current(),
             runtime: None,
             turn,
             is_woken: false,
         };
         // Run the group on this task as far as it gets without waiting, which on a single server is usually to its end.
         if let Some(group) = self.admit(member, latches).and_then(Group::run_inline) {
-            let mut group = Box::pin(group.run());
+            let mut group = Box::pin(shielded(group.run()));
             if group
                 .as_mut()
                 .poll(&mut Context::from_waker(Waker::noop()))
@@ -246,10 +247,6 @@ impl Executor {
     /// Writes a batch. Under backpressure it waits for its turn. The batch is `None` afterwards only if the blocking
     /// pool lost the job that held it.
     pub async fn write(&self, batch: &mut Option<Batch>, mode: WriteMode) -> Result<Receipt> {
-        as_write(pin!(self.write_in_turn(batch, mode))).await
-    }
-
-    async fn write_in_turn(&self, batch: &mut Option<Batch>, mode: WriteMode) -> Result<Receipt> {
         let mut writer = self.backpressure.writer();
         if self.backpressure.is_on()
             && self.store.node().is_none()
@@ -258,6 +255,9 @@ impl Executor {
             Box::pin(writer.join()).await;
         }
         loop {
+            if cancellation::is_cancelled() {
+                return Err(client_left());
+            }
             let pending = match self.begin_write(batch, mode).await {
                 Err(error) if is_overload(&error) => {
                     Box::pin(writer.wait_in_queue(error)).await?;
@@ -317,6 +317,7 @@ impl Executor {
                     is_forwarded: false,
                 },
                 reply: None,
+                cancellation: Cancellation::default(),
                 runtime: None,
                 turn: None,
                 is_woken: false,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Durability, ExpiryHold};
+use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{
     Bug, {self},
 };
@@ -257,9 +258,10 @@ impl Group {
                 done.drain(..).for_each(Member::complete_unvalidated);
             }
             let mut batch = Some(std::mem::take(&mut txn.batch));
+            let cancellation = Cancellation::any_of(done.iter().map(|member| &member.cancellation));
             let written = tokio::select! {
                 biased;
-                written = executor.write(&mut batch, mode) => written,
+                written = cancellation.clone().scope(executor.write(&mut batch, mode)) => written,
                 () = abandoned(done), if may_abandon => return Err(Error::new(Code::OutcomeUnknown, "no caller waits")),
             };
             match written {
@@ -281,6 +283,12 @@ impl Group {
                         sleep(CONFLICT_PAUSE * (conflicts - CONFLICTS_WITHOUT_PAUSE)).await;
                     } else if conflicts > 1 {
                         tokio::task::yield_now().await;
+                    }
+                }
+                // The next attempt leaves out the jobs that are cancelled.
+                Err(error) if error.code == Code::NoLeader && cancellation.is_cancelled() => {
+                    if is_past_deadline() {
+                        return Err(error);
                     }
                 }
                 Err(error) if error.code == Code::NoLeader && mode.is_leader_only => {

@@ -3,6 +3,7 @@
 use std::any::Any;
 
 use firn_engine::{Commit, Durability, SeqNo};
+use firn_replica::cancellation::Cancellation;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -184,6 +185,7 @@ pub(super) struct Member {
     pub(super) options: JobOptions,
     /// `None` if nothing waits for the result.
     pub(super) reply: Option<oneshot::Sender<Finished>>,
+    pub(super) cancellation: Cancellation,
     /// The runtime of the caller, if the job had to wait for latches.
     pub(super) runtime: Option<Handle>,
     /// Set if the job may block.
@@ -193,9 +195,10 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Whether the caller has stopped waiting, so that the job must not take effect.
+    /// Whether the caller has stopped waiting or its client has left, so that the job must not take effect.
     pub(super) fn is_abandoned(&self) -> bool {
         self.reply.as_ref().is_some_and(oneshot::Sender::is_closed)
+            || self.cancellation.is_cancelled()
     }
 
     /// Gives the job its result with a made-up receipt. Only planted bugs do this.

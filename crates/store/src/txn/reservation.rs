@@ -5,7 +5,6 @@
 //! has an older reservation. So the oldest group meets no new conflicts, and each group becomes the oldest in turn.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use firn_engine::batch::BatchReader;
@@ -15,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::backend::batch::Batch;
-use crate::waiting::as_write;
 
 /// A reservation needs no versions.
 const ANY_VERSION: SeqNo = SeqNo::ZERO;
@@ -112,13 +110,7 @@ impl Reservations {
     }
 
     /// Waits while `is_blocked`, which is evaluated again whenever a reservation ends.
-    pub async fn wait_while(&self, is_blocked: impl FnMut() -> bool) {
-        if self.any() {
-            as_write(pin!(self.wait_for_releases(is_blocked))).await;
-        }
-    }
-
-    async fn wait_for_releases(&self, mut is_blocked: impl FnMut() -> bool) {
+    pub async fn wait_while(&self, mut is_blocked: impl FnMut() -> bool) {
         while self.any() {
             let released = self.released.notified();
             if !is_blocked() {

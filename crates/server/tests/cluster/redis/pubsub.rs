@@ -307,3 +307,32 @@ async fn a_refused_channel_name_reaches_no_node_and_spares_its_pipeline() {
         assert_eq!(next_text(listener).await, "3");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_messages_of_a_transaction_keep_the_order_of_its_commands() {
+    let cluster = Store::three_nodes().await;
+    let mut listeners = on_every_node(&cluster, "SUBSCRIBE news").await;
+    for via in 0..3 {
+        let transaction = [
+            "MULTI",
+            "EVAL redis.call('publish','news',0) 0",
+            "PUBLISH news 1",
+            "EVAL redis.call('publish','news',2) 0",
+            "PUBLISH other 0",
+            "PUBLISH news 3",
+            "PING",
+            "EVAL redis.call('publish','news',4) 0",
+            "PUBLISH news 5",
+            "EVAL redis.call('publish','news',6) 0",
+            "EXEC",
+        ];
+        let replies = cluster.resp(via).await.pipeline(&transaction).await;
+        let results = replies.last().unwrap().items();
+        assert_eq!([1, 3, 4, 7].map(|at| results[at].int()), [3, 0, 3, 3]);
+        for listener in &mut listeners {
+            for number in 0..7 {
+                assert_eq!(next_text(listener).await, number.to_string());
+            }
+        }
+    }
+}

@@ -19,7 +19,9 @@ use std::sync::{Arc, Weak};
 use firn_redis::context::wait::Unblock;
 use firn_redis::execute::detached::Coordinated;
 use firn_redis::{CommandRequest, CommandResponse, database_name};
+use firn_replica::cancellation::Cancellation;
 use firn_replica::tasks;
+use firn_shard::commit::two_phase::has_left;
 use firn_store::access::Caller;
 use firn_store::error::unacknowledged;
 use tokio::runtime::Handle;
@@ -54,7 +56,7 @@ impl Drop for Turn {
             queue: self.queue,
         };
         // A client that has left would abort the commit of the others.
-        for waiting in next.extract_if(.., |waiting| waiting.client.strong_count() == 0) {
+        for waiting in next.extract_if(.., |waiting| has_left(&waiting.client)) {
             waiting.end(Outcome::Alone(None));
         }
         if next.len() > 1
@@ -170,7 +172,7 @@ impl Coordinator {
         footprint: Footprint,
         unblock: &Unblock,
     ) -> Outcome {
-        let client = Arc::new(());
+        let client = Arc::new(Cancellation::current());
         let (reply, mut replied) = oneshot::channel();
         let weak_client = Arc::downgrade(&client);
         let entry = self.queues.lock().enter(Waiting {

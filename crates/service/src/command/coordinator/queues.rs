@@ -6,6 +6,7 @@ use std::sync::Weak;
 use firn_redis::CommandResponse;
 use firn_redis::error::CommandError;
 use firn_redis::execute::detached::Coordinated;
+use firn_replica::cancellation::Cancellation;
 use firn_replica::shard::ShardId;
 use tokio::sync::oneshot;
 
@@ -32,7 +33,7 @@ pub(super) struct Waiting {
     pub(super) member: Coordinated,
     pub(super) footprint: Footprint,
     /// Lives for as long as the client waits.
-    pub(super) client: Weak<()>,
+    pub(super) client: Weak<Cancellation>,
     pub(super) reply: oneshot::Sender<Outcome>,
 }
 
@@ -112,7 +113,7 @@ impl Queues {
     }
 
     /// Removes the transaction of `client` from a queue. Returns `false` if it has already been taken.
-    pub(super) fn withdraw(&mut self, number: u64, client: &Weak<()>) -> bool {
+    pub(super) fn withdraw(&mut self, number: u64, client: &Weak<Cancellation>) -> bool {
         let Some(Queue { waiting, .. }) = self.queues.get_mut(&number) else {
             return false;
         };

@@ -12,6 +12,7 @@ use firn_redis::error::{CommandError, Fenced};
 use firn_redis::execute::detached::{Attempted, Coordinated, Unvalidated};
 use firn_redis::spec::ExecMode;
 use firn_redis::{CommandResponse, database_name};
+use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{
     Bug, {self},
 };
@@ -19,7 +20,7 @@ use firn_replica::shard::{NamespaceKind, ShardId, results};
 use firn_replica::tasks::{self, try_join_all};
 use firn_shard::commit::owner::{QUEUE_WAIT, ValidateCall};
 use firn_shard::commit::ranges::ScannedRanges;
-use firn_shard::commit::two_phase::CommitTry;
+use firn_shard::commit::two_phase::{CommitTry, has_left};
 use firn_shard::commit::write::versions_of;
 use firn_shard::routing::owners::Retry;
 use firn_shard::routing::part::reader;
@@ -61,7 +62,7 @@ pub(super) struct Group {
     /// At least one.
     pub(super) members: Vec<Coordinated>,
     /// Each lives for as long as the client of a member waits.
-    pub(super) clients: Vec<Weak<()>>,
+    pub(super) clients: Vec<Weak<Cancellation>>,
     /// The owners of the keys that each member declares. Other shards may be down, so nobody waits for a group that
     /// uses them.
     pub(super) shards: BTreeSet<ShardId>,
@@ -99,11 +100,12 @@ impl Group {
 
     /// Whether the members must go on alone after a try has failed with `error`.
     fn is_split_by(&self, error: &Error) -> bool {
-        let has_left = |client: &Weak<()>| client.strong_count() == 0;
         self.is_shared()
             && match error.code {
                 Code::OutcomeUnknown => false,
-                Code::ConditionFailed | Code::KeyLocked => self.clients.iter().any(has_left),
+                Code::ConditionFailed | Code::KeyLocked | Code::NoLeader => {
+                    self.clients.iter().any(has_left)
+                }
                 _ => is_caused_by_content(error),
             }
     }
@@ -384,7 +386,7 @@ impl Coordinator {
         reads.convert_written(&mut shares).await?;
         let coordinator = Arc::clone(self);
         let ticket = reads.ticket.clone();
-        let client = Arc::new(());
+        let client = Arc::new(Cancellation::current());
         let commit = CommitTry {
             number: history.refusals,
             ticket: ticket.as_ref().map(|(ticket, _)| ticket.number),

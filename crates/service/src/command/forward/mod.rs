@@ -20,6 +20,7 @@ use firn_redis::execute::local::Origin;
 use firn_redis::request::multi::CommandList;
 use firn_redis::request::{AttemptResult, CommandRequest, CommandResponse, Delivery, Form};
 use firn_redis::{Redis, wire};
+use firn_replica::cancellation::shielded;
 use firn_replica::receipts::SETTLE_LIMIT;
 use firn_replica::transport::BoxFuture;
 use firn_store::Store;
@@ -168,7 +169,8 @@ impl Forwarder {
                 (Tried::Ended(answer), _) => answer,
                 (Tried::Lost(unknown), None) => Err(unknown.into()),
                 (Tried::Lost(unknown), Some(id)) => {
-                    let response = Box::pin(self.settle(caller, node, sent, id, unblock)).await?;
+                    let response =
+                        shielded(Box::pin(self.settle(caller, node, sent, id, unblock))).await?;
                     if is_withdrawal(&response) {
                         let may_have_expired =
                             self.store.clock().monotonic() >= sent_at + SETTLE_LIMIT;
@@ -245,7 +247,7 @@ impl Forwarder {
         }
     }
 
-    /// Keeps the leader from applying a try whose client has left.
+    /// Keeps the leader from applying a try whose request was dropped, as when a client resets its HTTP/2 stream.
     fn withdraw(&self, caller: &Caller, request: &Arc<CommandRequest>, delivery: Delivery) {
         if let Some(id) = delivery.id
             && request.writes()
@@ -427,7 +429,7 @@ async fn call_leader(
             called = &mut call => called,
             // If the message is lost, the leader ends the wait by itself.
             () = unblock.wait() => {
-                let unblock = node.forward(wire::encode_unblock(id).into(), false);
+                let unblock = shielded(node.forward(wire::encode_unblock(id).into(), false));
                 tokio::join!(biased; call, unblock).0
             }
         },

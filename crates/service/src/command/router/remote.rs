@@ -304,6 +304,9 @@ impl CommandRouter {
     ) -> Sent {
         call.request = wire::encode_request(caller, request, delivery).into();
         let (error, sent_at) = loop {
+            if let Err(error) = self.rpc.require_client().await {
+                return Sent::Answered(Err(error.into()));
+            }
             let sent_at = self.store.clock().monotonic();
             let guard = OnCancel::new(|| {
                 if delivery.id.is_some() && !call.coordinates {

@@ -11,6 +11,7 @@ use firn_redis::kv_batch::KvBatch;
 use firn_redis::spec::facts::Spread;
 use firn_redis::syntax::args::Args;
 use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
+use firn_replica::cancellation::{self, shielded};
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, ShardState, results, rows};
 use firn_shard::members::list::unavailable;
@@ -92,6 +93,7 @@ impl CommandRouter {
             Box::pin(self.store.read_barrier(false, None)).await?;
         }
         let mut found = Findings::default();
+        let began = self.store.clock().monotonic();
         let mut retry = None;
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
@@ -122,6 +124,7 @@ impl CommandRouter {
                     Sent::Answered(Err(error.into())),
                 ),
             };
+            let is_unserved = matches!(sent, Sent::Unserved(_));
             let error = match sent {
                 Sent::Answered(Ok(response)) => return Ok(response),
                 Sent::Answered(Err(error)) if !error.is_fenced() => {
@@ -181,6 +184,9 @@ impl CommandRouter {
             };
             if let Err(error) = waited {
                 return fail_run(request, count, error.into());
+            }
+            if is_unserved && request.writes() {
+                self.rpc.cancel_if_client_left(began);
             }
         }
     }
@@ -344,7 +350,7 @@ impl CommandRouter {
             Sent::Answered(Ok(response)) if !response.is_aborted => {
                 self.keep_sources(request, &response);
                 if (changes_stored_code(&run) || self.may_drop_indexes(&run, count))
-                    && let Err(error) = Box::pin(self.spread_script_changes(&run)).await
+                    && let Err(error) = shielded(Box::pin(self.spread_script_changes(&run))).await
                 {
                     return Sent::Answered(Err(error.into()));
                 }
@@ -361,7 +367,10 @@ fn fail_run(
     count: usize,
     error: CommandError,
 ) -> Result<CommandResponse, CommandError> {
-    if request.form != Form::Pipeline || error.is_outcome_unknown() || error.is_for_first_command()
+    if request.form != Form::Pipeline
+        || error.is_outcome_unknown()
+        || error.is_for_first_command()
+        || cancellation::is_cancelled()
     {
         return Err(error);
     }

@@ -23,6 +23,7 @@ use firn_engine::Durability;
 use firn_redis::kv_batch::{Action, Condition, KvBatch, Op};
 use firn_redis::pubsub::event::{Event, notify};
 use firn_redis::syntax::databases::{database_among, database_name};
+use firn_replica::cancellation::Cancellation;
 use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
 use firn_store::backend::ScopedNamespace;
@@ -165,14 +166,15 @@ impl Service {
             database_count: self.redis().database_count(),
         };
         let service = self.clone();
-        let task = tasks::spawn(async move {
+        let write = async move {
             let (versions, read) = service
                 .write_observed(&batch, &namespaces, result, durability)
                 .await?;
             let events = batch.events(read);
             service.inner.publisher.publish_events(&events).await;
             Ok(versions)
-        });
+        };
+        let task = tasks::spawn(Cancellation::current().scope(write));
         Box::pin(async move { task.await.map_err(|_| self.store().pool().lost_job())? })
     }
 

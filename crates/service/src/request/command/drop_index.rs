@@ -1,6 +1,5 @@
 //! Drops an index with more documents than one transaction can delete.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use firn_api::code::Code;
@@ -9,9 +8,9 @@ use firn_redis::error::CommandError;
 use firn_redis::request::drop_steps::{is_too_large, next_step};
 use firn_redis::request::multi::CommandList;
 use firn_redis::request::{CommandRequest, CommandResponse};
+use firn_replica::cancellation::shielded;
 use firn_replica::transport::BoxFuture;
 use firn_store::error::Error;
-use firn_store::waiting::as_write;
 
 use crate::service::Service;
 
@@ -35,7 +34,7 @@ impl Service {
             let mut response = CommandResponse::default();
             while let Some(step) = next_step(request, &response.reply) {
                 let mut events = response.events;
-                response = match self.execute_part(request, step, unblock).await {
+                response = match shielded(self.execute_part(request, step, unblock)).await {
                     Err(CommandError::Failed(error)) if !response.reply.is_empty() => {
                         let detail = format!(
                             "some documents were deleted, so send the command again. The next step failed: {}",
@@ -60,6 +59,6 @@ impl Service {
         unblock: &Unblock,
     ) -> Result<CommandResponse, CommandError> {
         let part = Arc::new(request.with_commands(commands));
-        as_write(pin!(self.route_and_execute(&part, unblock))).await
+        self.route_and_execute(&part, unblock).await
     }
 }

@@ -1,6 +1,5 @@
 //! The entry point of Redis commands. It chooses between this cluster and the shards.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -8,8 +7,8 @@ use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::request::drop_steps::position_of_drop;
 use firn_redis::request::{CommandRequest, CommandResponse};
+use firn_replica::cancellation::shielded;
 use firn_replica::transport::BoxFuture;
-use firn_store::waiting::as_write;
 
 use crate::service::{Core, Service};
 
@@ -38,15 +37,10 @@ impl Service {
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
     ) -> Result<CommandResponse, CommandError> {
-        let running = pin!(self.route_and_execute(request, unblock));
-        // The connection of a blocked client reads on, and ends the wait through `unblock`.
-        if request.may_wait() || !request.writes() {
-            return running.await;
-        }
         if let Some(at) = position_of_drop(request) {
             return self.execute_up_to_drop(request, at, unblock).await;
         }
-        as_write(running).await
+        self.route_and_execute(request, unblock).await
     }
 
     pub(super) async fn route_and_execute(
@@ -92,7 +86,7 @@ impl Service {
             let announced = waiters.before_writes(request).await;
             let router = &self.inner.command_router;
             let response = router.execute_over_shards(caller, request, unblock).await?;
-            waiters.after_writes(request, &response, announced).await;
+            shielded(waiters.after_writes(request, &response, announced)).await;
             Ok(response)
         })
     }

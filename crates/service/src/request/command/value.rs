@@ -10,6 +10,7 @@ use firn_redis::request::multi::CommandList;
 use firn_redis::request::{CommandRequest, CommandResponse};
 use firn_redis::syntax::args::ArgBuffer;
 use firn_redis::table::COMMANDS;
+use firn_replica::cancellation::Cancellation;
 use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire::Wire;
@@ -160,7 +161,7 @@ impl Service {
         &self,
         request: CommandRequest,
     ) -> Result<CommandResponse> {
-        let has_notifications = request.notify_flags != 0;
+        let may_publish = request.notify_flags != 0 || request.commands.scripts().next().is_some();
         let service = self.clone();
         let call = Box::pin(async move {
             let response = service
@@ -174,10 +175,11 @@ impl Service {
                 .await;
             Ok(response)
         });
-        if !has_notifications {
+        if !may_publish {
             return call.await;
         }
-        // A separate task publishes the notifications, even if the client cancels its request.
+        // A separate task publishes the messages, even if the client resets its stream.
+        let call = Cancellation::current().scope(call);
         tasks::spawn(call).await.map_err(|_| unacknowledged(None))?
     }
 

@@ -1,0 +1,125 @@
+//! Keeps the requests of a client that has left from starting.
+//!
+//! During an outage, a request may wait for longer than its client does. The client may then write a newer value
+//! through another node, and the old request must not follow it.
+//!
+//! # Invariants
+//!
+//! 1. **A request either never starts or runs to its end.** Cancelling only sets a flag. Whoever is about to run a
+//!    job, or to pass a write to the log or to another node, checks it, and answers with a refusal. So the caller
+//!    always learns the outcome, and can publish the messages of a write that was applied.
+//! 2. **What follows a write is never cancelled,** such as settling a lost response. It runs [`shielded`].
+//! 3. **A slow leader is no reason to cancel.** A client that has closed only its sending half looks like one that has
+//!    left, and expects its replies.
+//!
+//! The flag belongs to the task of a connection. A task that it spawns has none, unless it is given one.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::task::futures::TaskLocalFuture;
+
+tokio::task_local! {
+    static CURRENT: Cancellation;
+}
+
+/// Whether the requests of a client may still start. The default is never cancelled.
+#[derive(Clone, Default)]
+pub struct Cancellation(Option<Arc<State>>);
+
+struct State {
+    is_cancelled: AtomicBool,
+    source: Source,
+}
+
+enum Source {
+    /// Tells whether the client has left.
+    Client(Box<dyn Fn() -> bool + Send + Sync>),
+    /// The clients that share a write.
+    Any(Vec<Cancellation>),
+}
+
+impl std::fmt::Debug for Cancellation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Cancellation")
+            .field(&self.is_cancelled())
+            .finish()
+    }
+}
+
+impl Cancellation {
+    /// The flag of a new client. `has_left` must not block, and is not called after [`Cancellation::cancel`].
+    pub fn of_client(has_left: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self::new(Source::Client(Box::new(has_left)))
+    }
+
+    /// The flag of a write that several clients share. It is set if one of theirs is.
+    pub fn any_of<'a>(mut all: impl ExactSizeIterator<Item = &'a Self>) -> Self {
+        if all.len() <= 1 {
+            return all.next().cloned().unwrap_or_default();
+        }
+        Self::new(Source::Any(all.cloned().collect()))
+    }
+
+    fn new(source: Source) -> Self {
+        Self(Some(Arc::new(State {
+            is_cancelled: AtomicBool::new(false),
+            source,
+        })))
+    }
+
+    /// The flag of the running request.
+    #[inline]
+    pub fn current() -> Self {
+        CURRENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    /// Runs `work` with this as its [current](Cancellation::current) flag.
+    pub fn scope<F: Future>(self, work: F) -> TaskLocalFuture<Self, F> {
+        CURRENT.scope(self, work)
+    }
+
+    /// Sets the flag for good.
+    pub fn cancel(&self) {
+        if let Some(state) = &self.0 {
+            state.is_cancelled.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Sets the flag if the client has left. This takes a system call.
+    pub fn cancel_if_client_left(&self) {
+        match self.0.as_ref().map(|state| &state.source) {
+            Some(Source::Client(has_left)) if !self.is_cancelled() && has_left() => self.cancel(),
+            Some(Source::Any(all)) => all.iter().for_each(Self::cancel_if_client_left),
+            _ => {}
+        }
+    }
+
+    /// Whether the flag is set.
+    #[inline]
+    pub fn is_cancelled(&self) -> bool {
+        let Some(state) = &self.0 else {
+            return false;
+        };
+        state.is_cancelled.load(Ordering::Relaxed)
+            || matches!(&state.source, Source::Any(all) if is_any_cancelled(all))
+    }
+}
+
+#[inline(never)]
+fn is_any_cancelled(all: &[Cancellation]) -> bool {
+    all.iter().any(Cancellation::is_cancelled)
+}
+
+/// Whether the running request is cancelled.
+#[inline]
+pub fn is_cancelled() -> bool {
+    CURRENT
+        .try_with(Cancellation::is_cancelled)
+        .unwrap_or(false)
+}
+
+/// Runs `work` whether or not its client has left.
+pub fn shielded<F: Future>(work: F) -> TaskLocalFuture<Cancellation, F> {
+    Cancellation::default().scope(work)
+}

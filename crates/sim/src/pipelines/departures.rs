@@ -1,0 +1,134 @@
+//! Clients that leave at a random moment. While no node fails, a write and its messages happen together or not at all,
+//! the messages keep their order, and the other clients of the same keys are served.
+
+use std::time::Duration;
+
+use firn_io::rng::Rng;
+use firn_replica::tasks::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::sleep;
+
+use crate::pipelines::clients::{Clients, Connection};
+use crate::pipelines::wire::{Reply, encode};
+
+const ROUNDS: usize = 3;
+const CLIENTS: usize = 6;
+/// A client leaves after less than one of these times.
+const STAYS_MS: [u64; 3] = [1, 10, 100];
+
+/// Requests, and the messages of each. `#` stands for the client's own key and channel, and `;` separates commands.
+/// The keys `a:all` and `z:all` are in different shards, and make requests wait for each other and share commits.
+const REQUESTS: [(&str, &[&str]); 5] = [
+    ("SET # 1", &["set"]),
+    ("MSET a:all 1 # 1 z:all 1", &["set"]),
+    (
+        "MULTI;PUBLISH # 1;INCR #;INCR z:all;PUBLISH # 2;EXEC",
+        &["1", "incrby", "2"],
+    ),
+    (
+        "MULTI;INCR a:all;PUBLISH # 1;EVAL redis.call('publish',KEYS[1],2) 1 #;SET # 1;INCR z:all;EXEC",
+        &["1", "2", "set"],
+    ),
+    (
+        "EVAL redis.call('incr',KEYS[1])redis.call('publish',KEYS[1],1) 1 #",
+        &["incrby", "1"],
+    ),
+];
+
+pub(super) async fn run(clients: &Clients, mut rng: Rng) -> Result<(), String> {
+    for round in 0..ROUNDS {
+        let mut running = Vec::new();
+        for client in 0..CLIENTS {
+            let side = ["a", "z"][rng.index(2)];
+            let key = format!("{side}:departure:{round}:{client}");
+            running.push(write_and_leave(clients, key, Rng::new(rng.next_u64())));
+        }
+        join_all(running)
+            .await
+            .into_iter()
+            .collect::<Result<(), _>>()?;
+    }
+    Ok(())
+}
+
+async fn write_and_leave(clients: &Clients, key: String, mut rng: Rng) -> Result<(), String> {
+    let Some(mut writer) = clients.connect(&mut rng) else {
+        clients.count("departures without a node");
+        return Ok(());
+    };
+    let mut observer = clients
+        .connect_to(writer.node.clone(), &mut rng)
+        .ok_or("a node takes only one connection")?;
+    send(
+        &mut observer,
+        &format!("CONFIG SET notify-keyspace-events K$;PSUBSCRIBE *{key}"),
+    )
+    .await?;
+    clients
+        .receive(&mut observer.reader, 2, &mut Vec::new())
+        .await?;
+
+    let (request, expected) = REQUESTS[rng.index(REQUESTS.len())];
+    let request = request.replace('#', &key);
+    send(&mut writer, &request).await?;
+    let is_cancelled = !rng.one_in(4);
+    if is_cancelled {
+        let max_ms = STAYS_MS[rng.index(STAYS_MS.len())];
+        sleep(Duration::from_millis(rng.below(max_ms))).await;
+        writer.cancellation.cancel();
+    }
+    let replies = finish(&mut writer).await?;
+
+    send(&mut observer, &format!("PUNSUBSCRIBE;EXISTS {key}")).await?;
+    let seen = finish(&mut observer).await?;
+    let messages: Vec<_> = seen.iter().filter_map(text_of_message).collect();
+    match seen.last() {
+        Some(Reply::Integer(1)) if messages == expected && !replies.iter().any(Reply::is_error) => {
+            clients.count("departures after the start");
+        }
+        Some(Reply::Integer(0)) if messages.is_empty() && is_cancelled => {
+            clients.count("departures before the start");
+        }
+        exists => {
+            return Err(format!(
+                "{request} (cancelled: {is_cancelled}) got {replies:?} and published {messages:?}, and EXISTS got \
+                 {exists:?}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+async fn send(connection: &mut Connection, commands: &str) -> Result<(), String> {
+    let mut bytes = Vec::new();
+    for command in commands.split(';') {
+        encode(command, &mut bytes);
+    }
+    connection
+        .writer
+        .write_all(&bytes)
+        .await
+        .map_err(|error| error.to_string())
+}
+
+/// Closes the sending half, and reads until the server has ended the connection.
+async fn finish(connection: &mut Connection) -> Result<Vec<Reply>, String> {
+    let mut text = String::new();
+    let exchange = async {
+        connection.writer.shutdown().await?;
+        connection.reader.read_to_string(&mut text).await
+    };
+    exchange.await.map_err(|error| error.to_string())?;
+    let mut rest = text.as_str();
+    Ok(std::iter::from_fn(|| Reply::decode(&mut rest).ok()).collect())
+}
+
+fn text_of_message(reply: &Reply) -> Option<&str> {
+    let Reply::Array(items) = reply else {
+        return None;
+    };
+    match &items[..] {
+        [_kind, _pattern, _channel, Reply::Bulk(text)] => text.as_deref(),
+        _ => None,
+    }
+}
