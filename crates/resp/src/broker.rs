@@ -8,7 +8,10 @@
 //! because the message may have been for them. `Broker::check_channel` keeps a publisher from causing that by mistake,
 //! with a long channel name.
 
+mod subscribers;
+
 use std::cell::LazyCell;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -19,11 +22,13 @@ use firn_service::redis::error::{CommandResult, command_error};
 use firn_service::redis::glob;
 use firn_service::redis::reply::{Proto, ReplyBuffer};
 
+use crate::broker::subscribers::Subscribers;
 use crate::clients::{Client, ClientMessage};
 use crate::patterns;
 
-pub(super) type Subscribers = BTreeMap<u64, Arc<Client>>;
-pub(super) type Names = BTreeMap<Vec<u8>, Subscribers>;
+/// A channel or a pattern. The broker and all its subscribers share one copy.
+pub(super) type Name = Arc<[u8]>;
+pub(super) type Names = BTreeMap<Name, Subscribers>;
 
 /// The kind of a subscription. The numbers are part of the calls between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,9 +50,9 @@ pub struct Broker {
 /// The subscriptions of one connection.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
-    pub(super) channels: BTreeSet<Vec<u8>>,
-    pub(super) patterns: BTreeSet<Vec<u8>>,
-    pub(super) shards: BTreeSet<Vec<u8>>,
+    pub(super) channels: BTreeSet<Name>,
+    pub(super) patterns: BTreeSet<Name>,
+    pub(super) shards: BTreeSet<Name>,
 }
 
 impl Subscriptions {
@@ -76,7 +81,7 @@ impl Broker {
             let user = &*user;
             client.names.lock().user == *user
         };
-        let own = names.iter().filter(|(_, all)| clients_of(all).any(is_own));
+        let own = names.iter().filter(|(_, all)| all.iter().any(is_own));
         let own = own.map(|(pattern, _)| &pattern[..]);
         if !message.is_sharded && patterns::is_too_long(message.channel, own) {
             return Err(command_error(
@@ -111,7 +116,7 @@ impl Broker {
         }
         let mut subject = patterns::Channel::new(channel);
         for (pattern, listeners) in &*self.patterns.read() {
-            match subject.matches(pattern, clients_of(listeners)) {
+            match subject.matches(pattern, listeners.iter()) {
                 Some(true) => {
                     visit(listeners, &[b"pmessage", pattern, channel, text]);
                     receivers += listeners.len();
@@ -127,7 +132,7 @@ impl Broker {
     pub fn publish(&self, message: Message<'_>) -> usize {
         let mut closed = BTreeSet::new();
         let close = |listeners: &Subscribers| {
-            for client in listeners.values().filter(|client| closed.insert(client.id)) {
+            for client in listeners.iter().filter(|client| closed.insert(client.id)) {
                 tracing::warn!(
                     client = client.id,
                     address = client.address,
@@ -150,16 +155,23 @@ impl Broker {
 
     /// The number of subscribers of one channel or pattern.
     pub(crate) fn subscribers(&self, kind: Kind, name: &[u8]) -> usize {
-        self.names(kind).read().get(name).map_or(0, BTreeMap::len)
+        self.names(kind)
+            .read()
+            .get(name)
+            .map_or(0, Subscribers::len)
     }
 
     /// The channels or patterns that have subscribers and may match `pattern`. That includes the names that take too
     /// many steps, so the node that has the client must match them again.
     pub(crate) fn list(&self, kind: Kind, pattern: Option<&[u8]>) -> BTreeSet<Vec<u8>> {
         let mut matcher = glob::Matcher::new(pattern.unwrap_or(b"*"));
-        let may_match = |name: &&Vec<u8>| matcher.matches(name).unwrap_or(true);
+        let may_match = |name: &&Name| matcher.matches(name).unwrap_or(true);
         let names = self.names(kind).read();
-        names.keys().filter(may_match).cloned().collect()
+        names
+            .keys()
+            .filter(may_match)
+            .map(|name| name.to_vec())
+            .collect()
     }
 
     /// The numbers of channels and of patterns that have subscribers.
@@ -187,16 +199,25 @@ impl Broker {
     }
 }
 
-fn clients_of(subscribers: &Subscribers) -> impl Iterator<Item = &Client> {
-    subscribers.values().map(Arc::as_ref)
+/// Adds a client that is not subscribed to `name` yet.
+pub(super) fn add(names: &mut Names, name: &[u8], client: Arc<Client>) -> Name {
+    let entry = names.entry(name.into());
+    let name = Arc::clone(entry.key());
+    match entry {
+        Entry::Occupied(listeners) => listeners.into_mut().insert(client),
+        Entry::Vacant(place) => {
+            place.insert(Subscribers::new(client));
+        }
+    }
+    name
 }
 
+/// Removes a client that is subscribed to `name`.
 pub(super) fn remove(names: &mut Names, name: &[u8], id: u64) {
-    if let Some(listeners) = names.get_mut(name) {
-        listeners.remove(&id);
-        if listeners.is_empty() {
-            names.remove(name);
-        }
+    if let Some(listeners) = names.get_mut(name)
+        && !listeners.remove_unless_last(id)
+    {
+        names.remove(name);
     }
 }
 
@@ -219,7 +240,7 @@ impl Encoded {
     /// Queues the message for each subscriber.
     fn send(&self, listeners: &Subscribers) {
         let mut counted = [None, None];
-        for client in listeners.values() {
+        for client in listeners.iter() {
             let version = usize::from(client.proto() == Proto::V3);
             client.push_message(&self.0[version], &mut counted[version]);
         }

@@ -8,7 +8,7 @@ use firn_service::redis::event::Event;
 use firn_service::redis::{CommandList, glob};
 
 use crate::auth::may_use;
-use crate::broker::{Kind, Subscriptions, remove};
+use crate::broker::{Kind, Name, Subscriptions, add, remove};
 use crate::clients::{Client, ClientMessage};
 use crate::parse::Args;
 use crate::relay::wire::{self, Item, Messages};
@@ -22,10 +22,10 @@ type CommandResult = Result<(), CommandError>;
 /// Maximum number of subscriptions of each kind per connection.
 const MAX_SUBSCRIPTIONS: usize = 100_000;
 
-/// The memory of a subscription. The connection and the broker each have the name.
+/// The memory of a subscription. That is its name, and an entry each in two B-trees whose nodes are half full.
 fn memory_of(name: &[u8]) -> usize {
-    const OVERHEAD_BYTES: usize = 320;
-    OVERHEAD_BYTES + 2 * name.len()
+    const OVERHEAD_BYTES: usize = 128;
+    OVERHEAD_BYTES + name.len()
 }
 
 impl Kind {
@@ -38,7 +38,7 @@ impl Kind {
         }
     }
 
-    fn client_names(self, subscriptions: &mut Subscriptions) -> &mut BTreeSet<Vec<u8>> {
+    fn client_names(self, subscriptions: &mut Subscriptions) -> &mut BTreeSet<Name> {
         match self {
             Self::Channels => &mut subscriptions.channels,
             Self::Patterns => &mut subscriptions.patterns,
@@ -74,15 +74,12 @@ fn add_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResu
     let memory = &mut s.charges.subscriptions;
     memory.set(memory.bytes() + names.iter().map(memory_of).sum::<usize>())?;
     for name in names.iter() {
-        if kind
-            .client_names(&mut s.subscriptions)
-            .insert(name.to_vec())
-        {
-            let mut all = s.shared.broker.names(kind).write();
-            let listeners = all.entry(name.to_vec()).or_default();
-            listeners.insert(s.client.id, Arc::clone(&s.client));
-        } else {
+        let own = kind.client_names(&mut s.subscriptions);
+        if own.contains(name) {
             s.charges.subscriptions.release(memory_of(name));
+        } else {
+            let mut all = s.shared.broker.names(kind).write();
+            own.insert(add(&mut all, name, Arc::clone(&s.client)));
         }
         confirm(s, kind, kind.confirmation_names().0, Some(name));
     }
@@ -91,8 +88,8 @@ fn add_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResu
 
 fn remove_subscriptions(s: &mut Session, args: Args<'_>, kind: Kind) -> CommandResult {
     let confirmation = kind.confirmation_names().1;
-    let names: Vec<Vec<u8>> = if args.len() > 1 {
-        args.from(1).iter().map(<[u8]>::to_vec).collect()
+    let names: Vec<Name> = if args.len() > 1 {
+        args.from(1).iter().map(Name::from).collect()
     } else {
         kind.client_names(&mut s.subscriptions)
             .iter()

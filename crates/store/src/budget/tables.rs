@@ -4,7 +4,8 @@
 //!
 //! # Invariants
 //!
-//! * All tables together take about three quarters of the limit at most.
+//! * Subscriptions can have the whole limit, because an application may need one for each of its users. The other
+//!   tables together take five eighths of it at most.
 //! * Those that evict are caches, so `memory` takes the limit's place for them if it is lower.
 //! * A table grows only up to twice what then stays free of their pool. So one that is alone gets most of it, and busy
 //!   ones converge to equal parts, without calling each other.
@@ -27,6 +28,8 @@ const EVICTING_SIXTEENTHS: usize = 7;
 /// The part of the limit that a table can always have.
 const EVICTING_RESERVE_DIVISOR: usize = 112;
 const REFUSING_RESERVE_DIVISOR: usize = 8;
+/// Subscriptions take at most this part of the limit from the pool, so that they do not empty the caches.
+const POOLED_SUBSCRIPTIONS_DIVISOR: usize = 8;
 /// What a connection may have in a table without counting, so that others cannot keep it from ordinary work.
 const UNCOUNTED_CONNECTION_BYTES: usize = 4 << 10;
 
@@ -149,9 +152,13 @@ impl Tables {
         let limit = self.limit_bytes();
         // Add first, so that concurrent callers cannot take the same room.
         let own = self.bytes[table as usize].fetch_add(more, Ordering::Relaxed) + more;
-        let free = (limit / 8 * POOL_EIGHTHS).saturating_sub(self.total_bytes());
+        let subscriptions = self.bytes(Table::Subscriptions);
+        let outside_pool = subscriptions.saturating_sub(limit / POOLED_SUBSCRIPTIONS_DIVISOR);
+        let free = (limit / 8 * POOL_EIGHTHS + outside_pool).saturating_sub(self.total_bytes());
         let fits_pool = own / 2 <= free;
-        let fits = if table.refuses() {
+        let fits = if table == Table::Subscriptions {
+            own <= limit
+        } else if table.refuses() {
             own <= limit / REFUSING_RESERVE_DIVISOR || fits_pool
         } else {
             let evicting = Table::ALL.into_iter().filter(|table| !table.refuses());
@@ -292,7 +299,8 @@ mod tests {
             assert_eq!(tables.overflows(charge.table), 1);
         }
         assert!(charges[0].bytes() > MIN_LIMIT_BYTES * 2 / 5);
-        assert!(tables.total_bytes() <= MIN_LIMIT_BYTES / 4 * 3);
+        assert_eq!(tables.bytes(Table::Subscriptions), MIN_LIMIT_BYTES);
+        assert!(tables.total_bytes() - MIN_LIMIT_BYTES <= MIN_LIMIT_BYTES / 8 * 5);
         for _ in 0..2_000 {
             for charge in &mut charges {
                 while !charge.try_add(STEP) {

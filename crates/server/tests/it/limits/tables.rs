@@ -198,7 +198,7 @@ async fn subscriptions_and_watched_keys_are_refused_and_released() {
     ] {
         let mut client = connect(&server).await;
         let mut last = ok();
-        for n in 0..NAMES {
+        for n in 0..=LIMIT_BYTES / name(0).len() {
             last = client.line(&format!("{command} {}", name(n))).await;
             if matches!(last, Reply::Error(_)) {
                 break;
@@ -286,5 +286,21 @@ async fn a_search_counts_its_hits() {
         200
     );
     assert_eq!(budget.used_bytes(), 0);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_smallest_budget_holds_100_000_subscriptions() {
+    let server = Running::start_with(configure).await;
+    let mut client = connect(&server).await;
+    for part in 0..100 {
+        let names: Vec<_> = (0..1_000).map(|n| format!("{part:018}{n:018}")).collect();
+        let mut reply = client.line(&format!("SUBSCRIBE {}", names.join(" "))).await;
+        assert_eq!(reply.items()[1].text(), names[0]);
+        for _ in 1..names.len() {
+            reply = client.reply().await;
+        }
+        assert_eq!(reply.items()[2].int(), (part + 1) * 1_000);
+    }
     server.stop().await;
 }
