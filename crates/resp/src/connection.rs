@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 
-use firn_service::budget::{Allowance, Budget, UNCOUNTED_BUFFER_BYTES};
+use firn_service::budget::{Allowance, Budget, TurnKind, UNCOUNTED_BUFFER_BYTES};
 use firn_service::error::Error;
 use firn_service::input_buffer::{ClientStream, InputBuffer};
 use firn_service::redis::error::fault_of;
@@ -61,14 +61,26 @@ const FREE_BYTES: usize = 256 << 10;
 /// A command that is larger than this is read only with an [`Allowance`].
 const MAX_SMALL_COMMAND_BYTES: usize = 16 << 10;
 
-/// A client that neither sends nor reads for so long gives its allowance back.
+/// Less input than this needs no turn.
+const MIN_TURN_BYTES: usize = 1 << 10;
+
+/// What a connection has for its current input, and other connections may be waiting for.
+#[derive(Default)]
+struct Grants {
+    /// Held while the buffer has a large command, or a long pipeline on a node.
+    allowance: Option<Allowance>,
+    /// Held while a connection that is not resident is busy.
+    turn: Option<OwnedSemaphorePermit>,
+}
+
+/// A client that neither sends nor reads for so long gives its grants back.
 const MAX_STALL: Duration = Duration::from_millis(500);
 
 /// Waits for the client. One that stalls must not keep others from their commands, so its `input_bytes` then count as
 /// a buffer. Fails if there is no room for them.
 #[inline]
 fn wait_for_client<T>(
-    allowance: &mut Option<Allowance>,
+    grants: &mut Grants,
     budget: &Budget,
     input_bytes: usize,
     mut wait: Pin<&mut impl Future<Output = io::Result<T>>>,
@@ -76,14 +88,14 @@ fn wait_for_client<T>(
     let mut stall = None;
     poll_fn(move |cx| {
         let polled = wait.as_mut().poll(cx);
-        if polled.is_pending() && allowance.is_some() {
-            release_if_stalled(allowance, budget, input_bytes, &mut stall, cx)?;
+        if polled.is_pending() && (grants.allowance.is_some() || grants.turn.is_some()) {
+            release_if_stalled(grants, budget, input_bytes, &mut stall, cx)?;
         }
         polled
     })
 }
 
-/// A wait for a client that had an allowance when it began.
+/// A wait for a client that had grants when it began.
 struct Stall {
     timer: Pin<Box<Sleep>>,
     input: Option<OwnedSemaphorePermit>,
@@ -91,7 +103,7 @@ struct Stall {
 
 #[cold]
 fn release_if_stalled(
-    allowance: &mut Option<Allowance>,
+    grants: &mut Grants,
     budget: &Budget,
     input_bytes: usize,
     stall: &mut Option<Stall>,
@@ -104,7 +116,7 @@ fn release_if_stalled(
     if stall.timer.as_mut().poll(cx).is_pending() {
         return Ok(());
     }
-    *allowance = None;
+    *grants = Grants::default();
     // A larger buffer is counted already.
     let uncounted_bytes = if input_bytes > FREE_BYTES {
         0
@@ -145,8 +157,9 @@ struct Connection {
     /// The size of the next read, in bytes.
     read_size: usize,
     permit: Option<OwnedSemaphorePermit>,
-    /// Held while the buffer has a large command, or a long pipeline on a node.
-    allowance: Option<Allowance>,
+    grants: Grants,
+    /// The right to keep small buffers, and to work without a turn.
+    resident: Option<OwnedSemaphorePermit>,
     /// The right to keep buffers of up to [`MAX_IDLE_BUFFER`].
     large_buffers: Option<OwnedSemaphorePermit>,
     /// Whether the last read has filled the buffer, so that more input is probably waiting.
@@ -262,6 +275,7 @@ impl Connection {
         match wait {
             SessionWait::Lookup(lookup) => session.current.wait_result = Some(lookup.0.await),
             SessionWait::Pause(pause) => {
+                self.grants.turn = None;
                 socket.write_before_waiting(session).await?;
                 socket.client.record_paused(true);
                 let waited = socket.wait(pause, session).await;
@@ -272,7 +286,7 @@ impl Connection {
                 }
             }
             SessionWait::Replicas { timeout, acked } => {
-                self.allowance = None;
+                self.grants = Grants::default();
                 let since = session.start_clock();
                 socket.write_before_waiting(session).await?;
                 socket.wait(timeout, session).await?;
@@ -297,6 +311,7 @@ impl Connection {
         if has_consumed {
             self.buffer.drain(..self.parser.consumed());
             self.parser.discard_consumed();
+            self.grants.turn = None;
         }
         if let Some(long_read) = self.long_read.take() {
             self.buffer.shrink_to_fit();
@@ -308,16 +323,45 @@ impl Connection {
             self.permit = None;
             self.read_size = SMALL_BUFFER;
         }
-        if self.allowance.is_some() && has_consumed && self.buffer.len() <= MAX_SMALL_COMMAND_BYTES
+        if self.grants.allowance.is_some()
+            && has_consumed
+            && self.buffer.len() <= MAX_SMALL_COMMAND_BYTES
         {
             let budget = self.session.shared.core.store().budget();
             // A client that keeps sending gets back in line only if others may be waiting.
             if self.buffer.is_empty() || budget.free_allowances() == 0 {
                 self.buffer.shrink_to(MAX_SMALL_COMMAND_BYTES);
                 self.permit = None;
-                self.allowance = None;
+                self.grants.allowance = None;
             }
         }
+    }
+
+    /// Whether the input that has just been read must wait for a turn.
+    #[inline]
+    fn lacks_turn(&mut self, budget: &Budget) -> bool {
+        if self.buffer.len() < MIN_TURN_BYTES
+            || self.grants.turn.is_some()
+            || self.parser.is_unauthenticated
+        {
+            return false;
+        }
+        // One that waits for a turn must not have what those with a turn wait for.
+        self.grants.allowance.is_none() && !self.try_resident(budget)
+    }
+
+    fn try_resident(&mut self, budget: &Budget) -> bool {
+        if self.resident.is_none() && !self.parser.is_unauthenticated {
+            self.resident = budget.connections().try_resident();
+        }
+        self.resident.is_some()
+    }
+
+    /// Keeps only the input that has not run yet.
+    fn free_buffers(&mut self) {
+        self.session.free_buffers();
+        self.buffer.shrink_to_fit();
+        self.read_size = SMALL_BUFFER;
     }
 
     /// Frees the buffers that this connection may not keep while it waits for its client.
@@ -340,7 +384,7 @@ impl Connection {
     #[inline]
     fn lacks_allowance(&self) -> bool {
         !self.buffer.is_empty()
-            && self.allowance.is_none()
+            && self.grants.allowance.is_none()
             && !self.parser.is_unauthenticated
             && self.buffer.len() + self.parser.missing_bytes(&self.buffer) > MAX_SMALL_COMMAND_BYTES
     }
@@ -393,9 +437,9 @@ impl Connection {
         self.read_size = (self.read_size * 2).min(MAX_SHORT_READ_BYTES);
         // On a node, each further read of a pipeline would cost a round trip.
         let is_costly = self.session.is_node && !self.parser.is_unauthenticated;
-        if is_costly && self.allowance.is_none() {
-            self.allowance = self.session.shared.core.store().budget().try_allowance();
-            if self.allowance.is_none() {
+        if is_costly && self.grants.allowance.is_none() {
+            self.grants.allowance = self.session.shared.core.store().budget().try_allowance();
+            if self.grants.allowance.is_none() {
                 self.read_size = self.read_size.min(MAX_SHORT_READ_BYTES / 2);
                 return;
             }
@@ -518,7 +562,8 @@ pub(crate) async fn serve_connection(
         protocol_error: None,
         read_size: SMALL_BUFFER,
         permit: None,
-        allowance: None,
+        grants: Grants::default(),
+        resident: None,
         large_buffers: None,
         is_input_waiting: false,
         wants_long_reads: false,
@@ -570,7 +615,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     if matches!(next, Next::Flush) && !connection.session.closing {
                         let since = connection.session.start_clock();
                         wait_for_client(
-                            &mut connection.allowance,
+                            &mut connection.grants,
                             &budget,
                             connection.buffer.capacity(),
                             pin!(socket.write(&mut connection.session)),
@@ -599,7 +644,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                 Next::Wait(Suspension::Request) => {
                     if connection.session.current.blocked.is_some() {
                         // The client that would wake this one may need it.
-                        connection.allowance = None;
+                        connection.grants = Grants::default();
                     }
                     executor::run(&mut connection.session, socket).await?
                 }
@@ -636,7 +681,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         let session = &mut connection.session;
         session.count_commands(Some(started_at));
         wait_for_client(
-            &mut connection.allowance,
+            &mut connection.grants,
             &budget,
             connection.buffer.capacity(),
             pin!(socket.write(session)),
@@ -646,14 +691,17 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
             return socket.close().await;
         }
         let capacity = connection.buffer.capacity() + connection.session.out.bytes.capacity();
+        let has_run_commands = connection.parser.consumed() > 0;
         connection.release_input();
-        if capacity > UNCOUNTED_BUFFER_BYTES {
+        if has_run_commands && capacity > 2 * SMALL_BUFFER && !connection.try_resident(&budget) {
+            connection.free_buffers();
+        } else if capacity > UNCOUNTED_BUFFER_BYTES {
             connection.limit_buffers(&budget);
         }
         let mut reserved = Ok(());
         if connection.lacks_allowance() {
             let granted = Box::pin(socket.wait_for_allowance(&mut connection.session)).await?;
-            reserved = granted.map(|allowance| connection.allowance = Some(allowance));
+            reserved = granted.map(|allowance| connection.grants.allowance = Some(allowance));
         }
         if let Err(error) = reserved.and_then(|()| connection.reserve_input()) {
             let metrics = &connection.session.shared.telemetry;
@@ -665,7 +713,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         }
         let spare_capacity = connection.buffer.capacity() - connection.buffer.len();
         let read = wait_for_client(
-            &mut connection.allowance,
+            &mut connection.grants,
             &budget,
             connection.buffer.capacity(),
             pin!(socket.read(&mut connection.buffer, &mut connection.session)),
@@ -675,6 +723,11 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
             return Ok(());
         }
         connection.is_input_waiting = read == spare_capacity;
+        if connection.lacks_turn(&budget) {
+            let turn = budget.connections().turn(TurnKind::Write);
+            connection.grants.turn =
+                Box::pin(socket.wait_for_memory(&mut connection.session, turn)).await?;
+        }
         if connection.is_input_waiting {
             connection.read_more(socket).await;
         }

@@ -29,11 +29,10 @@ use crate::dialect::DialectHandler;
 use crate::drain::Phase;
 use crate::grpc::GrpcFrontend;
 use crate::http::HttpFrontend;
-use crate::net::listen::ConnectionLimiter;
+use crate::net::listen::{Admission, ConnectionLimiter};
 use crate::resp;
 use crate::serve::accept::{
-    Builders, HttpListener, accept, connection_runtime, move_to, serve_connection, too_many,
-    until_dismissed,
+    Builders, HttpListener, accept, connection_runtime, move_to, serve_connection, until_dismissed,
 };
 use crate::serve::dir_guard::DirGuard;
 use crate::serve::node::{node_failed, prepare_rejoin};
@@ -42,6 +41,7 @@ use crate::tasks;
 use crate::telemetry::logging;
 
 mod accept;
+mod beyond_limit;
 mod bind;
 pub mod bootstrap;
 mod check;
@@ -54,6 +54,7 @@ mod node;
 mod reload;
 mod signals;
 mod start;
+mod turns;
 
 pub use crate::serve::accept::ConnectionThreads;
 pub use crate::serve::check::{check, check_addresses};
@@ -170,11 +171,7 @@ impl Server {
             grpc: Arc::new(GrpcFrontend::new()),
         };
         let runtime = connection_runtime(self.cluster.as_deref(), self.connection_threads);
-        let mut limiter = ConnectionLimiter::new(
-            &self.frontend.metrics,
-            self.config.connections,
-            &too_many(&self.config),
-        );
+        let mut limiter = ConnectionLimiter::new(&self.frontend.metrics, self.config.connections);
         let core = self.core.clone();
         let delay = self.config.drain_delay;
         let shutdown = async move {
@@ -209,8 +206,7 @@ impl Server {
                 }
                 accepted = accept(&self.listeners, first_listener) => accepted,
             };
-            let admitted = limiter.admit(accepted, &listener.handshake).await;
-            let Some((stream, peer, slot)) = admitted else {
+            let Some((stream, peer, admission)) = limiter.admit(accepted).await else {
                 continue;
             };
             let stream = match move_to(&runtime, stream) {
@@ -227,9 +223,13 @@ impl Server {
             let may_be_dismissed =
                 self.cluster.is_some() && !self.core.shards().members.is_outcast();
             let standing = may_be_dismissed.then(|| Arc::clone(self.core.store().standing()));
+            let place = match &admission {
+                Admission::WithinLimit(_) => None,
+                Admission::BeyondLimit(place) => Some(Arc::clone(place)),
+            };
             let connection = serve_connection(
                 builders.clone(),
-                (stream, peer, slot),
+                (stream, peer, admission),
                 (
                     frontend,
                     listener.dialect_handler.clone(),
@@ -240,9 +240,12 @@ impl Server {
                 alive.clone(),
             );
             let connection = departures.serve(socket, Box::pin(connection));
-            match standing {
-                None => drop(runtime.spawn(connection)),
-                Some(standing) => drop(runtime.spawn(until_dismissed(standing, connection))),
+            match (place, standing) {
+                (Some(place), _) => drop(runtime.spawn(place.hold_for(connection))),
+                (None, None) => drop(runtime.spawn(connection)),
+                (None, Some(standing)) => {
+                    drop(runtime.spawn(until_dismissed(standing, connection)))
+                }
             }
         }
         let Self {

@@ -10,12 +10,14 @@
 //! * One account at a time may overdraw the budget, by up to its size. So one of several large commands always
 //!   finishes, and a script that runs alone has room for its heap, its writes and its reply.
 //! * [Tables](Table), which outlive requests, take their memory from that overdraft. So they never keep a request body
-//!   out, a command that runs alone still gets the whole limit, and the sum is at most twice the limit.
+//!   out, and a command that runs alone still gets the whole limit. Only subscriptions can raise the sum above twice
+//!   the limit.
 //!
 //! The allowances and the buffers of connections each have a pool of the limit's size, so that clients that are slow or
 //! many cannot keep requests out.
 
 mod buffers;
+mod connections;
 mod tables;
 
 use std::sync::Arc;
@@ -30,6 +32,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::error::{Error, RETRY_LATER_MS, Result};
 
 pub use buffers::UNCOUNTED_BUFFER_BYTES;
+pub use connections::{Connections, TurnKind};
 pub use tables::{Charge, Table, Tables};
 
 /// Replies of at least this many bytes count as requests do, and smaller ones as buffers.
@@ -67,6 +70,7 @@ struct Shared {
     allowances: Arc<Semaphore>,
     /// The free bytes of the pool for buffers.
     buffers: Arc<Semaphore>,
+    connections: Connections,
     tables: Arc<Tables>,
 }
 
@@ -90,6 +94,7 @@ impl Budget {
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
             allowances: Arc::new(Semaphore::new(tables.limit_bytes() / ALLOWANCE_BYTES)),
             buffers: Arc::new(Semaphore::new(tables.limit_bytes())),
+            connections: Connections::new(tables.limit_bytes()),
             tables,
         }))
     }
@@ -204,6 +209,11 @@ impl Budget {
     /// Opens an empty charge for a table.
     pub fn charge(&self, table: Table) -> Charge {
         Charge::new(Arc::clone(&self.0.tables), table)
+    }
+
+    /// The places of busy connections.
+    pub fn connections(&self) -> &Connections {
+        &self.0.connections
     }
 
     /// The memory of the tables.

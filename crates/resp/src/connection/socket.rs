@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use firn_replica::transport::BoxFuture;
 use firn_service::budget::{Allowance, COUNTED_REPLY_BYTES, UNCOUNTED_BUFFER_BYTES};
 use firn_service::error::Error;
 use firn_service::input_buffer::{BUFFER_INPUT_AFTER, ClientStream, InputBuffer, Peer};
@@ -304,7 +305,7 @@ impl Socket {
         }
     }
 
-    /// Waits for an allowance, for at most the write timeout, and sends pushed messages meanwhile.
+    /// Waits for an allowance, for at most the write timeout.
     pub(super) async fn wait_for_allowance(
         &mut self,
         session: &mut Session,
@@ -312,19 +313,39 @@ impl Socket {
         let budget = session.shared.core.store().budget().clone();
         let began = tokio::time::Instant::now();
         loop {
-            let granted = budget.allowance().await;
+            let granted = self.wait_for_memory(session, budget.allowance()).await?;
             if granted.is_ok() || self.shutting_down || began.elapsed() >= self.timeouts.write {
                 return Ok(granted);
             }
-            poll_fn(|cx| Poll::Ready(self.poll_mailbox(cx))).await?;
-            if !session.check_login() {
-                return Err(killed());
-            }
-            if !self.messages.is_empty() {
-                self.send_messages(session).await?;
-            }
-            if self.messages.is_empty() && !session.is_login_outdated() {
-                self.receipts.clear();
+        }
+    }
+
+    /// Waits for `grant`, and sends pushed messages meanwhile. Those who have the memory may be waiting for that.
+    pub(super) async fn wait_for_memory<T>(
+        &mut self,
+        session: &mut Session,
+        mut grant: BoxFuture<'_, T>,
+    ) -> io::Result<T> {
+        loop {
+            let granted = poll_fn(|cx| {
+                if let Poll::Ready(granted) = grant.as_mut().poll(cx) {
+                    return Poll::Ready(Ok(Some(granted)));
+                }
+                self.poll_mailbox(cx)?;
+                if !session.check_login() {
+                    return Poll::Ready(Err(killed()));
+                }
+                if !self.messages.is_empty() {
+                    return Poll::Ready(Ok(None));
+                }
+                if !session.is_login_outdated() {
+                    self.receipts.clear();
+                }
+                Poll::Pending
+            });
+            match granted.await? {
+                Some(granted) => return Ok(granted),
+                None => self.send_messages(session).await?,
             }
         }
     }

@@ -392,7 +392,7 @@ settings! {
         "Maximum time that a write stall may delay a write before it is rejected as overloaded."
         write_delay time;
     "limits.connections" "FIRN_LIMITS_CONNECTIONS" "--limits-connections" "COUNT" "auto"
-        "Maximum number of open connections. Further ones get status 503 and are closed. auto is one for each 192KiB of \
+        "Maximum number of open connections. Further ones get status 503 and are closed. auto is one for each 64KiB of \
          the process's memory limit, at most 20000."
         connections count_or_auto;
     "limits.streams" "FIRN_LIMITS_STREAMS" "--limits-streams" "COUNT" "128"

@@ -9,24 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_peer::AcceptBackoff;
-use firn_replica::tasks;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::net::handshake::Handshake;
+use crate::net::reserve::{Place, Reserve};
 use crate::telemetry::metrics::Metrics;
 
 /// Client connections may use three quarters of the descriptors, minus this many. The engine has its own share, and the
 /// rest is for the WAL, flushes, compactions and peer connections.
 const RESERVED_DESCRIPTORS: u64 = 32;
-/// Minimum interval between log lines about `accept` errors.
+/// Minimum interval between log lines about `accept` errors, or about the limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Idle time before TCP keepalive probes start, as in Redis.
 const KEEPALIVE: Duration = Duration::from_secs(300);
-/// Maximum number of clients being sent the "too many connections" error at once. Further ones are just closed.
-const MAX_REFUSALS: usize = 64;
 
 /// Returns the connection limit: `configured`, or less if the open file limit requires it.
 pub(crate) fn max_connections(configured: u64, max_open_files: Option<u64>) -> u64 {
@@ -78,35 +74,39 @@ impl Drop for ConnectionSlot {
     }
 }
 
+/// What a new connection gets.
+#[derive(Debug)]
+pub(crate) enum Admission {
+    WithinLimit(ConnectionSlot),
+    BeyondLimit(Arc<Place>),
+}
+
 /// Enforces the connection limit for a front end.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
     metrics: Arc<Metrics>,
     max_connections: u64,
-    /// The error sent to a client when the limit is reached.
-    refusal: Arc<str>,
-    refusals: Arc<Semaphore>,
+    reserve: Reserve,
+    limit_logged_at: Option<Instant>,
     failures: AcceptErrors,
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter that sends `refusal` to clients once `max_connections` connections are open.
-    pub(crate) fn new(metrics: &Arc<Metrics>, max_connections: u64, refusal: &str) -> Self {
+    pub(crate) fn new(metrics: &Arc<Metrics>, max_connections: u64) -> Self {
         Self {
             metrics: Arc::clone(metrics),
             max_connections,
-            refusal: refusal.into(),
-            refusals: Arc::new(Semaphore::new(MAX_REFUSALS)),
+            reserve: Reserve::default(),
+            limit_logged_at: None,
             failures: AcceptErrors::default(),
         }
     }
 
-    /// Admits an accepted connection. Returns `None` if `accept` failed or the limit is reached.
+    /// Admits an accepted connection. Returns `None` if `accept` failed or the reserve is full too.
     pub(crate) async fn admit(
         &mut self,
         accepted: io::Result<(TcpStream, SocketAddr)>,
-        handshake: &Arc<Handshake>,
-    ) -> Option<(TcpStream, SocketAddr, ConnectionSlot)> {
+    ) -> Option<(TcpStream, SocketAddr, Admission)> {
         let metrics = &self.metrics;
         let (stream, peer) = match accepted {
             Ok(accepted) => accepted,
@@ -115,25 +115,32 @@ impl ConnectionLimiter {
                 return None;
             }
         };
-        if metrics.connections.get() >= i64::try_from(self.max_connections).unwrap_or(i64::MAX) {
-            metrics.refused_connections.inc();
-            if let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() {
-                let handshake = Arc::clone(handshake);
-                let refusal = Arc::clone(&self.refusal);
-                tasks::spawn(async move {
-                    handshake.refuse(stream, &refusal).await;
-                    drop(permit);
-                });
-            }
-            return None;
-        }
         // Disable Nagle's algorithm, so that small replies do not wait for earlier ACKs.
         let _ = stream.set_nodelay(true);
+        if metrics.connections.get() >= i64::try_from(self.max_connections).unwrap_or(i64::MAX) {
+            if self
+                .limit_logged_at
+                .is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
+            {
+                self.limit_logged_at = Some(Instant::now());
+                tracing::warn!(
+                    limit = self.max_connections,
+                    "reached limits.connections; refusing new connections, except for health probes, metrics and \
+                     other nodes. Close idle connections, or raise the limit"
+                );
+            }
+            let Some(place) = self.reserve.take(metrics.refused_connections.clone()).await else {
+                metrics.refused_connections.inc();
+                return None;
+            };
+            return Some((stream, peer, Admission::BeyondLimit(Arc::new(place))));
+        }
         // Keepalive frees the slots of dead clients, and keeps idle connections alive through NATs and firewalls.
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         metrics.connections.inc();
-        Some((stream, peer, ConnectionSlot(Arc::clone(metrics))))
+        let slot = ConnectionSlot(Arc::clone(metrics));
+        Some((stream, peer, Admission::WithinLimit(slot)))
     }
 }
 

@@ -6,12 +6,14 @@
 //! | `socket` | a socket that is bound before it listens |
 //! | [`stream`] | a plaintext or TLS connection |
 //! | `handshake` | the TLS handshake |
+//! | `reserve` | places for connections beyond the limit |
 //! | `listen` | the connection limit and `accept` errors |
 //! | [`timeouts`] | timeouts for slow HTTP clients |
 
 pub(crate) mod bind_policy;
 pub(crate) mod handshake;
 pub(crate) mod listen;
+pub(crate) mod reserve;
 pub(crate) mod socket;
 pub mod stream;
 pub mod timeouts;

@@ -25,6 +25,7 @@
 //! [`crate::http2`] handles the other timeouts.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -34,7 +35,6 @@ use std::time::Duration;
 
 use firn_service::Core;
 use firn_service::access::rate_limit::Client;
-use firn_service::budget::UNCOUNTED_BUFFER_BYTES;
 use firn_service::request::watch::Transport;
 use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
@@ -56,12 +56,23 @@ const PROGRESS_BYTES: usize = 64;
 /// The most input that is read behind the request of a watch, in bytes. Beyond it, only a write finds a closed socket.
 const MAX_BYTES_BEHIND_WATCH: usize = 8 << 10;
 
+/// The size with which hyper's read buffer begins.
+const SMALL_BUFFER_BYTES: usize = 8 << 10;
+/// Enough of a request for its method and the start of its path.
+const PEEK_BYTES: usize = 32;
+/// A value that `Activity::phase` never has.
+const NO_PHASE: u64 = u64::MAX;
+
 /// State shared between a connection and its requests.
 #[derive(Debug)]
 pub struct Activity {
     /// The low two bits are the phase. The other bits count requests, to distinguish the same phase of different
     /// requests.
     phase: AtomicU64,
+    /// The phase of the last read if that has found no input, and otherwise [`NO_PHASE`].
+    awaits_input_in: AtomicU64,
+    /// The last write or flush has not finished.
+    has_unsent_output: AtomicBool,
     /// Number of requests in progress.
     open: AtomicU64,
     /// Incremented when a request starts or ends, and by each write of at least `PROGRESS_BYTES`.
@@ -100,6 +111,8 @@ impl Activity {
         let progress = AtomicU64::new(0);
         Self {
             phase,
+            awaits_input_in: AtomicU64::new(NO_PHASE),
+            has_unsent_output: AtomicBool::new(false),
             open,
             progress,
             is_mid_message: AtomicBool::new(false),
@@ -146,6 +159,27 @@ impl Activity {
     /// Whether an HTTP/1 connection is sending a watch.
     fn is_watching(&self) -> bool {
         self.is_watch.load(Ordering::Relaxed) && self.open.load(Ordering::Relaxed) > 0
+    }
+
+    fn awaits_input(&self) -> bool {
+        self.awaits_input_in.load(Ordering::Relaxed) == self.phase()
+    }
+
+    /// Whether an HTTP/1 connection has sent all its replies, and waits for the next request.
+    pub(crate) fn is_between_requests(&self) -> bool {
+        self.phase() & PHASE == IDLE
+            && self.awaits_input()
+            && !self.has_unsent_output.load(Ordering::Relaxed)
+    }
+
+    /// Whether it is up to the client when the current HTTP/1 request ends.
+    pub(crate) fn depends_on_client(&self) -> bool {
+        self.awaits_input() || self.has_unsent_output.load(Ordering::Relaxed) || self.is_watching()
+    }
+
+    /// The number of requests that have ended.
+    pub(crate) fn ended_requests(&self) -> u64 {
+        self.phase() / (PHASE + 1)
     }
 
     /// Records that a request's head is complete.
@@ -226,6 +260,8 @@ pub struct TimeoutStream {
     /// The last bytes that were read.
     last: [u8; 4],
     multiplexed: bool,
+    /// Whether the last short read has probably left input behind.
+    wants_large_buffers: bool,
     /// The right to long reads.
     large_buffers: Option<OwnedSemaphorePermit>,
 }
@@ -306,6 +342,7 @@ impl TimeoutStream {
             first: Vec::new(),
             last: [0; 4],
             multiplexed: false,
+            wants_large_buffers: false,
             large_buffers: None,
         }
     }
@@ -336,12 +373,33 @@ impl TimeoutStream {
         Ok(protocol)
     }
 
+    /// Waits for the first bytes of a request, or for the end of the input. The next read returns them again.
+    pub(crate) async fn peek(&mut self) -> io::Result<&[u8]> {
+        if self.first.is_empty() {
+            let mut bytes = [0; PEEK_BYTES];
+            let count = self.read(&mut bytes).await?;
+            self.first.extend_from_slice(&bytes[..count]);
+        }
+        Ok(&self.first)
+    }
+
+    /// Takes back what hyper has read beyond the last request, and the right to the buffers that hyper had.
+    pub(crate) fn take_back(&mut self, unparsed: &[u8]) {
+        self.large_buffers = None;
+        self.wants_large_buffers = false;
+        // Some clients send an empty line after a body.
+        self.first = unparsed.trim_ascii_start().to_vec();
+        if !self.first.is_empty() {
+            self.activity.bytes_arrived(true);
+        }
+    }
+
     /// hyper doubles the buffer of an HTTP/1 connection after each read that fills it, and never frees it.
     fn may_read_long(&mut self) -> bool {
         if self.multiplexed {
             return true;
         }
-        if self.large_buffers.is_none() {
+        if self.wants_large_buffers && self.large_buffers.is_none() {
             self.large_buffers = self.core.store().budget().try_large_buffers();
         }
         self.large_buffers.is_some()
@@ -408,6 +466,9 @@ impl TimeoutStream {
             self.activity.has_new_watch.store(false, Ordering::Relaxed);
             self.stream.limit_unsent_bytes();
         }
+        self.activity
+            .has_unsent_output
+            .store(done.is_pending(), Ordering::Relaxed);
         if let Poll::Ready(sent) = &done {
             self.activity.bytes_sent(*sent.as_ref().unwrap_or(&0));
             self.writing = None;
@@ -465,15 +526,24 @@ impl AsyncRead for TimeoutStream {
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
-        let read = if buf.remaining() < UNCOUNTED_BUFFER_BYTES || self.may_read_long() {
+        let read = if buf.remaining() < SMALL_BUFFER_BYTES || self.may_read_long() {
             self.poll_input(cx, buf)
         } else {
-            let mut short = ReadBuf::new(buf.initialize_unfilled_to(UNCOUNTED_BUFFER_BYTES - 1));
+            let mut bytes = [MaybeUninit::uninit(); SMALL_BUFFER_BYTES - 1];
+            let mut short = ReadBuf::uninit(&mut bytes);
             let read = self.poll_input(cx, &mut short);
-            let count = short.filled().len();
-            buf.advance(count);
+            buf.put_slice(short.filled());
+            self.wants_large_buffers = short.remaining() == 0;
             read
         };
+        let phase = if read.is_pending() {
+            self.activity.phase()
+        } else {
+            NO_PHASE
+        };
+        self.activity
+            .awaits_input_in
+            .store(phase, Ordering::Relaxed);
         match read {
             Poll::Ready(done) => {
                 let new = &buf.filled()[before..];

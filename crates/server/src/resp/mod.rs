@@ -26,7 +26,7 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::drain::{Phase, reached};
 use crate::net::handshake::{self, Handshake};
-use crate::net::listen::{ConnectionLimiter, ConnectionSlot};
+use crate::net::listen::{Admission, ConnectionLimiter, ConnectionSlot};
 use crate::net::stream::Stream;
 use crate::resp::host::settings_of;
 use crate::resp::watchdog::Heartbeat;
@@ -123,15 +123,23 @@ impl RespFrontend {
             spawn_data_tasks(&frontend, &metrics, heartbeats, deadlines_dir, &phase);
         }
         let mut next_worker = 0;
-        let mut limiter = ConnectionLimiter::new(&metrics, max_clients, TOO_MANY);
+        let mut limiter = ConnectionLimiter::new(&metrics, max_clients);
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = reached(&mut phase, Phase::Draining) => break,
                 accepted = listener.accept() => accepted,
             };
-            let Some((stream, _, slot)) = limiter.admit(accepted, &handshake).await else {
-                continue;
+            let (stream, slot) = match limiter.admit(accepted).await {
+                Some((stream, _, Admission::WithinLimit(slot))) => (stream, slot),
+                Some((stream, _, Admission::BeyondLimit(place))) => {
+                    let handshake = Arc::clone(&handshake);
+                    tasks::spawn(
+                        place.hold_for(async move { handshake.refuse(stream, TOO_MANY).await }),
+                    );
+                    continue;
+                }
+                None => continue,
             };
             let Ok(stream) = stream.into_std() else {
                 continue;

@@ -22,11 +22,13 @@ use crate::dialect::{DialectHandler, Session};
 use crate::drain::{Phase, reached};
 use crate::grpc::{self, GrpcFrontend};
 use crate::http::route::is_legacy_path;
-use crate::http::{HttpFrontend, RequestHandler, problem};
+use crate::http::{HttpFrontend, RequestHandler};
 use crate::http2::{self, AnyBody, Replies};
 use crate::net::handshake::Handshake;
-use crate::net::listen::ConnectionSlot;
+use crate::net::listen::Admission;
 use crate::net::timeouts::{Activity, Protocol, TimeoutStream};
+use crate::serve::beyond_limit::{BeyondLimit, IDLE_TIMEOUT};
+use crate::serve::turns::{Http2Turn, serve_http1};
 
 /// Which threads serve HTTP connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -111,17 +113,26 @@ pub(super) struct Builders {
 }
 
 pub(super) async fn serve_connection(
-    builders: Builders,
-    (stream, peer, _slot): (TcpStream, SocketAddr, ConnectionSlot),
+    mut builders: Builders,
+    (stream, peer, admission): (TcpStream, SocketAddr, Admission),
     (frontend, dialect_handler, handshake): (
         Arc<HttpFrontend>,
         Option<Arc<DialectHandler>>,
         Arc<Handshake>,
     ),
-    timeouts: Timeouts,
+    mut timeouts: Timeouts,
     mut phase: watch::Receiver<Phase>,
     alive: mpsc::Sender<()>,
 ) {
+    let (_slot, beyond_limit) = match admission {
+        Admission::WithinLimit(slot) => (Some(slot), None),
+        Admission::BeyondLimit(place) => {
+            builders.http1.keep_alive(false);
+            timeouts.idle = IDLE_TIMEOUT;
+            let limit = builders.config.connections;
+            (None, Some(BeyondLimit { place, limit }))
+        }
+    };
     let handshake_result = tokio::select! {
         biased;
         handshake_result = handshake.begin(stream) => handshake_result,
@@ -161,17 +172,23 @@ pub(super) async fn serve_connection(
         }
         Ok(Protocol::Http1) => {
             let handler = Arc::clone(&handler);
-            let activity = Arc::clone(&activity);
+            let shared_activity = Arc::clone(&activity);
             let session = Arc::new(Session::default());
             let legacy = builders.legacy;
             let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
                 let handler = Arc::clone(&handler);
-                let activity = Arc::clone(&activity);
+                let activity = Arc::clone(&shared_activity);
                 let dialect_handler = dialect_handler
                     .clone()
                     .or_else(|| legacy_handler(legacy.as_ref(), request.uri()));
                 let session = Arc::clone(&session);
+                let beyond_limit = beyond_limit.clone();
                 async move {
+                    if let Some(beyond_limit) = beyond_limit
+                        && let Some(refusal) = beyond_limit.refusal_of(request.uri().path())
+                    {
+                        return Ok(refusal);
+                    }
                     let connection = Arc::clone(&activity);
                     let reply = match dialect_handler {
                         None => handler.handle(request, activity).await,
@@ -188,21 +205,29 @@ pub(super) async fn serve_connection(
                     Ok::<_, std::convert::Infallible>(reply)
                 }
             });
-            let connection = builders.http1.serve_connection(TokioIo::new(io), service);
-            tokio::pin!(connection);
-            tokio::select! {
-                result = connection.as_mut() => result,
-                () = reached(&mut phase, Phase::Draining) => {
-                    connection.as_mut().graceful_shutdown();
-                    tokio::select! {
-                        result = connection.as_mut() => result,
-                        () = reached(&mut phase, Phase::Aborting) => Ok(()),
-                    }
-                }
-            }
+            let connections = frontend.core.store().budget().connections();
+            serve_http1(
+                &builders.http1,
+                io,
+                service,
+                &activity,
+                connections,
+                &mut phase,
+            )
+            .await
         }
         Ok(Protocol::Http2) => {
-            serve_http2(builders, io, handler, activity, timeouts, &mut phase).await
+            // Boxed, or the task of every HTTP/1 connection would have room for it.
+            Box::pin(serve_http2(
+                builders,
+                io,
+                handler,
+                activity,
+                timeouts,
+                beyond_limit,
+                &mut phase,
+            ))
+            .await
         }
     };
     if let Err(error) = result {
@@ -236,8 +261,12 @@ async fn serve_http2(
     handler: Arc<RequestHandler>,
     activity: Arc<Activity>,
     timeouts: Timeouts,
+    beyond_limit: Option<BeyondLimit>,
     phase: &mut watch::Receiver<Phase>,
 ) -> hyper::Result<()> {
+    let budget = handler.core.store().budget().clone();
+    let mut turn = Http2Turn::Idle;
+    let is_beyond_limit = beyond_limit.is_some();
     let replies = Arc::new(Replies::new(timeouts.write));
     let request_replies = Arc::clone(&replies);
     let grpc = builders.grpc;
@@ -249,8 +278,14 @@ async fn serve_http2(
         let legacy = legacy_handler(legacy.as_ref(), request.uri());
         let activity = Arc::clone(&shared_activity);
         let replies = Arc::clone(&request_replies);
+        let beyond_limit = beyond_limit.clone();
         async move {
             let method = request.method().clone();
+            if let Some(beyond_limit) = beyond_limit
+                && let Some(refusal) = beyond_limit.refusal_of(request.uri().path())
+            {
+                return Ok(replies.adopt(&method, refusal.map(AnyBody::Http)));
+            }
             let connection = Arc::clone(&activity);
             let reply = if grpc::is_grpc(&request) {
                 grpc.handle(&handler, request, activity)
@@ -282,7 +317,7 @@ async fn serve_http2(
     let mut sent_goaway = false;
     loop {
         tokio::select! {
-            result = streams.drive(connection.as_mut()) => return result,
+            result = turn.run(&activity, budget.connections(), streams.drive(connection.as_mut())) => return result,
             () = reached(phase, next_phase) => {
                 if next_phase == Phase::Aborting {
                     return Ok(());
@@ -305,7 +340,7 @@ async fn serve_http2(
                 if idle && sent_goaway {
                     // The client got a GOAWAY and did not close in time.
                     return Ok(());
-                } else if idle {
+                } else if idle || is_beyond_limit {
                     sent_goaway = true;
                     connection.as_mut().graceful_shutdown();
                     next = timeouts.header;
@@ -314,15 +349,4 @@ async fn serve_http2(
             }
         }
     }
-}
-
-/// Returns the response for a client that exceeds `limits.connections`.
-pub(super) fn too_many(config: &Config) -> String {
-    let code = firn_api::code::Code::TooManyConnections;
-    let detail = "too many connections (limits.connections); try again later";
-    problem::raw(&firn_api::http::Problem {
-        limit: Some(config.connections),
-        retry_after_ms: Some(1_000),
-        ..firn_api::http::Problem::new(code, detail)
-    })
 }

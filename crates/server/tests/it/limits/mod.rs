@@ -5,3 +5,4 @@ mod memory;
 mod rate;
 pub(crate) mod slow_clients;
 mod tables;
+mod turns;

@@ -139,7 +139,7 @@ async fn a_reply_arrives_whole_on_a_connection_that_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn excess_connections_get_an_error() {
+async fn excess_connections_get_an_error_unless_they_are_probes() {
     let server = Running::start_with(|config| config.connections = 3).await;
     let mut open = Vec::new();
     for _ in 0..3 {
@@ -153,12 +153,19 @@ async fn excess_connections_get_an_error() {
         assert_eq!(&answer, b"HTTP/1.1 200");
         open.push(stream);
     }
-    let reply = server.get("/livez").await;
+    let mut silent = Vec::new();
+    for _ in 0..100 {
+        silent.push(server.connect().await);
+    }
+    for path in ["/livez", "/readyz", "/metrics"] {
+        assert_eq!(server.get(path).await.status, 200, "{path}");
+    }
+    let reply = server.put("/v1/keys/a", b"x").await;
     assert_eq!(reply.problem(503, "too_many_connections")["limit"], 3);
     assert_eq!(reply.header("retry-after"), Some("1"));
     // Closing a connection frees its slot.
     drop(open);
-    while server.get("/livez").await.status != 200 {
+    while server.get("/v1/keys/a").await.status != 404 {
         tokio::task::yield_now().await;
     }
     server.stop().await;

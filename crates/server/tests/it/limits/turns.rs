@@ -1,0 +1,100 @@
+//! Connections that are not resident wait for a turn, and are served like the others.
+
+use std::iter::from_fn;
+
+use firn_service::budget::TurnKind;
+use firn_testkit::resp::{Resp, encode, ok};
+use firn_testkit::server::Running;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// A server whose places and turns for writes are all taken. The last permit is a turn.
+async fn crowded_server() -> (Running, Vec<OwnedSemaphorePermit>) {
+    let server = Running::start().await;
+    let connections = server.service.store().budget().connections();
+    let mut taken: Vec<_> = from_fn(|| connections.try_resident()).collect();
+    for _ in 0..taken.len() {
+        taken.extend(connections.turn(TurnKind::Write).await);
+    }
+    (server, taken)
+}
+
+fn put(key: &str, value: &str) -> Vec<u8> {
+    let length = value.len();
+    format!(
+        "PUT /v1/keys/{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{value}"
+    )
+    .into()
+}
+
+async fn read_head(stream: &mut TcpStream, status: &str) {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap().into());
+    }
+    assert_eq!(head.split(' ').nth(1), Some(status), "{head}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_wait_for_a_turn_that_stalled_clients_cannot_keep() {
+    let (server, mut taken) = crowded_server().await;
+    let value = "v".repeat(10_000);
+    let set = encode(&[b"SET", b"b", value.as_bytes()]);
+    let mut stalled_http = server.connect().await;
+    stalled_http
+        .write_all(&put("a", &value)[..5_000])
+        .await
+        .unwrap();
+    let mut stalled_resp = Resp::connect(server.resp.unwrap()).await;
+    stalled_resp.send(&set[..5_000]).await;
+    let mut blocked = Resp::connect(server.resp.unwrap()).await;
+    blocked
+        .send(&encode(&[b"BLPOP", value.as_bytes(), b"0"]))
+        .await;
+    assert_eq!(server.get("/livez").await.status, 200);
+    let mut http = server.connect().await;
+    http.write_all(&put("a", &value)).await.unwrap();
+    let mut resp = Resp::connect(server.resp.unwrap()).await;
+    resp.send(&set).await;
+    for _ in 0..20 {
+        assert_eq!(server.get("/v1/keys/a").await.status, 404);
+        assert_eq!(server.get("/v1/keys/b").await.status, 404);
+    }
+    taken.pop();
+    read_head(&mut http, "204").await;
+    assert_eq!(resp.reply().await, ok());
+    stalled_resp.send(&set[5_000..]).await;
+    assert_eq!(stalled_resp.reply().await, ok());
+    drop(stalled_http);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_byte_is_lost_between_two_turns() {
+    let (server, mut taken) = crowded_server().await;
+    taken.pop();
+    let mut stream = server.connect().await;
+    stream.set_nodelay(true).unwrap();
+    let request = put("a", "value");
+    for cut in 0..request.len() {
+        let (start, rest) = request.split_at(cut);
+        stream.write_all(&[&request, start].concat()).await.unwrap();
+        read_head(&mut stream, "204").await;
+        stream.write_all(rest).await.unwrap();
+        read_head(&mut stream, "204").await;
+    }
+    // This reply does not fit into the socket.
+    let large = "v".repeat(16 << 20);
+    stream.write_all(&put("a", &large)).await.unwrap();
+    read_head(&mut stream, "204").await;
+    stream
+        .write_all(b"GET /v1/keys/a HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        .await
+        .unwrap();
+    read_head(&mut stream, "200").await;
+    let mut body = vec![0; large.len()];
+    stream.read_exact(&mut body).await.unwrap();
+    assert!(body == large.as_bytes());
+    server.stop().await;
+}
