@@ -661,6 +661,14 @@ impl StateMachine {
         if let Some(metadata) = metadata {
             opened.metadata = metadata;
         }
+        debug_assert!(
+            opened
+                .applied
+                .is_none_or(|last| last.index < entry.id.index && last.term <= entry.id.term),
+            "entry {} does not follow {:?}",
+            entry.id,
+            opened.applied
+        );
         opened.applied = Some(entry.id);
         if opened.term_starts.last().map(|id| id.term) != Some(entry.id.term) {
             if opened.term_starts.len() == MAX_TERM_STARTS {
@@ -1237,6 +1245,7 @@ pub(crate) fn apply_writes(
         let mut record_counts = Vec::with_capacity(writes.len());
         for write in &writes {
             shard.observations = &write.observations;
+            let version_before = shard.entry.last_seqno();
             let mut apply = || match write.parsed.change() {
                 Ok(change) => shard.change(&change),
                 Err(step) => shard.step(step),
@@ -1246,6 +1255,19 @@ pub(crate) fn apply_writes(
                 Some(Label::Try(id)) => receipts.apply(id, apply)?,
                 Some(Label::Settle(id)) => receipts.settle(id),
             });
+            debug_assert!(
+                shard.entry.last_seqno() == version_before
+                    || !matches!(
+                        outcomes.last(),
+                        Some(
+                            Outcome::Withdrawn
+                                | Outcome::Forgotten
+                                | Outcome::Locked
+                                | Outcome::WrongShard
+                        )
+                    ),
+                "a refused write has changed the store"
+            );
             record_counts.push(shard.entry.records().len());
         }
         if let Some(change_index) = link.change_index.get() {

@@ -145,7 +145,9 @@ impl Receipts {
         };
         let mut receipt = Receipt::new(id, outcome.clone());
         receipt.is_settled = true;
+        debug_assert!(!receipt.admits(id), "a settled try can still be applied");
         self.by_slot.insert(slot, receipt);
+        debug_assert!(self.by_slot.len() <= MAX_RECEIPTS);
         outcome
     }
 }

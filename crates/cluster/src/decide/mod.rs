@@ -64,7 +64,7 @@ pub fn decide(state: &State, settings: &Settings, evidence: &Evidence) -> Decisi
         None => node.readiness(),
     };
     let is_doubtful = evidence.is_shard_unchecked || evidence.shard.original_at.is_some();
-    Decision {
+    let decision = Decision {
         voting: node.voting(),
         may_serve: !verdict.is_outcast() && !is_doubtful,
         // In all other states, the node knows who its administrators are.
@@ -75,7 +75,33 @@ pub fn decide(state: &State, settings: &Settings, evidence: &Evidence) -> Decisi
         replaces: node.replaces(is_doubtful),
         verdict,
         state: node.state,
-    }
+    };
+    debug_assert_invariants(state, settings, &decision);
+    decision
+}
+
+fn debug_assert_invariants(before: &State, settings: &Settings, decision: &Decision) {
+    let state = &decision.state;
+    debug_assert!(
+        state.fence.is_none() || !decision.may_serve,
+        "a fenced node serves"
+    );
+    debug_assert!(
+        before.refusal().is_none() || state.refusal().is_some(),
+        "a stopped node has resumed by itself"
+    );
+    debug_assert!(
+        !decision.replaces.contains(&settings.identity.cluster),
+        "a cluster replaces itself"
+    );
+    debug_assert!(
+        decision.replaces.is_subset(&before.predecessors),
+        "evidence has made a node a replacement"
+    );
+    debug_assert!(
+        state.refusal().is_none() || !decision.may_call_shards && decision.replaces.is_empty(),
+        "a stopped node acts on others"
+    );
 }
 
 /// The inputs of one decision, and the state that it builds.

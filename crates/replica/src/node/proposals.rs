@@ -167,6 +167,7 @@ pub(super) struct Proposals {
 impl Proposals {
     /// Begins an entry, and returns its number. All entries of terms before `term` must be applied.
     pub(super) fn begin_entry(&mut self, term: u64) -> u64 {
+        debug_assert!(term >= self.term, "the term has gone back");
         if term != self.term {
             self.term = term;
             self.applied = self.last_number;
@@ -198,6 +199,10 @@ impl Proposals {
 
     /// Records that an entry, and so each one before it, has been applied.
     pub(super) fn set_applied(&mut self, number: u64) {
+        debug_assert!(
+            number <= self.last_number,
+            "entry {number} was never proposed"
+        );
         self.applied = self.applied.max(number);
         self.forget_old_entries();
     }

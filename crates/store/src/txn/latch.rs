@@ -72,6 +72,10 @@ impl<T> Latches<T> {
 
     /// Queues a job for which [`Latches::try_acquire`] has just failed.
     pub(super) fn enqueue(&mut self, keys: Vec<u64>, job: T) {
+        debug_assert!(
+            keys.iter().any(|key| self.keys.contains_key(key)),
+            "no release would start this job"
+        );
         for &key in &keys {
             self.keys.entry(key).or_default().wanted += 1;
         }
@@ -117,6 +121,10 @@ impl<T> Latches<T> {
         });
         let (keys, jobs): (Vec<_>, Vec<_>) = runnable.unzip();
         let keys = keys.concat();
+        debug_assert!(
+            keys.iter().all(|key| !self.keys[key].is_held),
+            "two groups have one latch"
+        );
         self.hold(&keys);
         (!jobs.is_empty()).then_some((keys, jobs))
     }
