@@ -49,7 +49,8 @@ async function conversation(options) {
     cursor = String(next);
   } while (cursor !== "0");
   assert.equal(found.size, 300);
-  await assert.rejects(r.hset("h", { f: "v" }), /unknown command/i);
+  assert.equal(await r.hset("h", { f: "v" }), 1);
+  await assert.rejects(r.customCommand(["NOSUCH"]), /unknown command/i);
   assert.match(await r.info(), /role:master/);
   assert.equal(await r.customCommand(["FIRN.CAS", "c", "0", "x"]).then((v) => Number(v) > 0), true);
   // A lost connection.

@@ -36,7 +36,8 @@ async function conversation(options) {
   let found = 0;
   for await (const keys of r.scanStream({ match: "p:*", count: 50 })) found += keys.length;
   assert.equal(found, 300);
-  await assert.rejects(r.hset("h", "f", "v"), /unknown command/);
+  assert.equal(await r.hset("h", "f", "v"), 1);
+  await assert.rejects(r.call("NOSUCH"), /unknown command/);
   const listener = r.duplicate();
   await listener.subscribe("news");
   const message = new Promise((resolve) => listener.on("message", (channel, text) => resolve(text)));

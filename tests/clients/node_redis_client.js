@@ -33,7 +33,8 @@ async function conversation(options) {
   let found = 0;
   for await (const keys of r.scanIterator({ MATCH: "p:*", COUNT: 50 })) found += [keys].flat().length;
   assert.equal(found, 300);
-  await assert.rejects(r.hSet("h", "f", "v"), /unknown command/);
+  assert.equal(await r.hSet("h", "f", "v"), 1);
+  await assert.rejects(r.sendCommand(["NOSUCH"]), /unknown command/);
   const listener = r.duplicate();
   listener.on("error", () => {});
   await listener.connect();

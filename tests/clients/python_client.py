@@ -62,9 +62,10 @@ def conversation(**options):
         except module.WatchError:
             pass
     assert r.transaction(lambda p: (p.multi(), p.incr("n")), "n") == [4]
+    assert r.hset("h", "f", "v") == 1
     try:
-        r.execute_command("HSET", "h", "f", "v")
-        raise AssertionError("there are no hashes")
+        r.execute_command("NOSUCH")
+        raise AssertionError("there is no such command")
     except module.ResponseError as error:
         assert "unknown command" in str(error), error
     # Scans.

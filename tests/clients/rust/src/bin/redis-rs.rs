@@ -34,7 +34,8 @@ fn conversation(mut r: Connection, mut other: Connection) -> RedisResult<()> {
     let none: Option<(i64,)> = redis::pipe().atomic().incr("n", 1).query(&mut r)?;
     assert_eq!(none, None);
     assert_eq!(r.scan_match::<_, String>("p:*")?.count(), 300);
-    let refused: RedisResult<()> = r.hset("h", "f", "v");
+    assert_eq!(r.hset::<_, _, _, i64>("h", "f", "v")?, 1);
+    let refused: RedisResult<()> = redis::cmd("NOSUCH").query(&mut r);
     assert!(refused.unwrap_err().to_string().contains("unknown command"));
     assert_eq!(r.get::<_, i64>("a")?, 10);
     Ok(())
