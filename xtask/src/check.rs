@@ -32,6 +32,7 @@ pub(crate) fn run_steps(steps: &mut Steps) {
     steps.run("dependencies", || deny(&["bans", "licenses", "sources"]));
     steps.run("clippy", clippy);
     steps.run("rustdoc", rustdoc);
+    steps.run("planted bugs", planted_bugs);
 }
 
 fn tidy() -> Result {
@@ -44,6 +45,13 @@ fn tidy() -> Result {
 fn clippy() -> Result {
     let mut clippy = workspace_command("clippy --all-targets --keep-going");
     run("clippy", clippy.args(["--", DENY_WARNINGS]))
+}
+
+/// No test of CI enables the planted bugs, so nothing else compiles them.
+fn planted_bugs() -> Result {
+    let mut clippy =
+        cargo_command("clippy --package firn-sim --all-targets --features planted-bugs");
+    run("planted bugs", clippy.args(["--", DENY_WARNINGS]))
 }
 
 /// rustdoc needs every crate checked. With the variables that `cargo clippy` sets, cargo reuses what that has checked.
