@@ -6,18 +6,20 @@ use std::process::Command;
 
 use crate::{Result, cargo_command, file_error, root, run, stdout, target, tools};
 
-/// The commits of the releases. `tests/it/upgrade/releases.rs` names the same five.
+/// The commits of the releases. `tests/it/upgrade/releases.rs` names the same six.
 const FIRST_RELEASE: &str = "f80d08f";
 const SECOND_RELEASE: &str = "85ffdcf";
 const THIRD_RELEASE: &str = "ca96fc6";
 const FOURTH_RELEASE: &str = "9cb12102";
-const PREVIOUS_RELEASE: &str = "4d1be250";
+const FIFTH_RELEASE: &str = "4d1be250";
+const PREVIOUS_RELEASE: &str = "6a604d8a";
 
 /// The crates whose public API must stay compatible.
 const PUBLIC_CRATES: [&str; 4] = ["firn-engine", "firn-client", "firn-io", "firn-api"];
 
 pub(crate) fn check(args: &[&str]) -> Result {
     let mut previous = None;
+    let mut fifth = None;
     let mut fourth = None;
     let mut third = None;
     let mut second = None;
@@ -26,13 +28,15 @@ pub(crate) fn check(args: &[&str]) -> Result {
     for pair in args.chunks(2) {
         match *pair {
             ["--old", file] => previous = Some(file),
+            ["--fifth", file] => fifth = Some(file),
             ["--fourth", file] => fourth = Some(file),
             ["--third", file] => third = Some(file),
             ["--second", file] => second = Some(file),
             ["--first", file] => first = Some(file),
             ["--only", part @ ("cluster" | "api")] => only = Some(part),
             _ => {
-                let usage = "compat takes --old, --fourth, --third, --second and --first FILE, and --only cluster|api";
+                let usage = "compat takes --old, --fifth, --fourth, --third, --second and --first FILE, and \
+                             --only cluster|api";
                 return Err(usage.into());
             }
         }
@@ -40,6 +44,7 @@ pub(crate) fn check(args: &[&str]) -> Result {
     if only != Some("api") {
         let mut tests = cargo_command("test --test command -- --ignored --nocapture compat::");
         tests.env("FIRN_PREVIOUS_RELEASE", binary(PREVIOUS_RELEASE, previous)?);
+        tests.env("FIRN_FIFTH_RELEASE", binary(FIFTH_RELEASE, fifth)?);
         tests.env("FIRN_FOURTH_RELEASE", binary(FOURTH_RELEASE, fourth)?);
         tests.env("FIRN_THIRD_RELEASE", binary(THIRD_RELEASE, third)?);
         tests.env("FIRN_SECOND_RELEASE", binary(SECOND_RELEASE, second)?);

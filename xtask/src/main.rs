@@ -50,7 +50,7 @@ Checks:
                   `test mistakes::` selects the tests with that in their name
   lint            Check the workflows, the chart, and the Python and shell files (part of `check`)
   advisories      Check the dependencies for security advisories (needs access to GitHub)
-  compat [--old FILE] [--fourth FILE] [--third FILE] [--second FILE] [--first FILE] [--only cluster|api]
+  compat [--old FILE] [--fifth FILE] [--fourth FILE] [--third FILE] [--second FILE] [--first FILE] [--only cluster|api]
                   Test upgrades from earlier releases, and compare the public Rust API with the
                   previous release. Builds the previous (--old) and the three earlier releases
                   unless you pass their binaries

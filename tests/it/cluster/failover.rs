@@ -908,6 +908,12 @@ mod compat {
 
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
+    fn rolling_upgrade_from_the_fifth_release() {
+        upgrade_and_roll_back(Release::Fifth);
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
     fn rolling_upgrade_from_the_fourth_release() {
         upgrade_and_roll_back(Release::Fourth);
     }

@@ -342,6 +342,12 @@ mod compat {
 
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
+    fn a_sharded_store_of_the_fifth_release_moves_large_collections_during_its_upgrade() {
+        move_during_upgrade(Release::Fifth);
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
     fn a_sharded_store_of_the_previous_release_moves_large_collections_during_its_upgrade() {
         move_during_upgrade(Release::Previous);
     }
@@ -378,14 +384,17 @@ mod compat {
             for at in 0..3 {
                 clusters[shard].change_build(at, None);
             }
-            if shard == 1 {
+            // The previous release has the newest format version already.
+            if shard == 1 && release < Release::Previous {
                 let refused =
                     TestDir::new().run(&["cluster", "upgrade", "--yes", "--server", &nodes[3]]);
                 assert!(
                     format!("{refused:?}").contains("shard 0 is not upgraded"),
                     "{refused:?}"
                 );
-                // It has raised nothing, so the old release still starts.
+            }
+            if shard == 1 {
+                // Nothing was raised, so the old release still starts.
                 clusters[shard].change_build(0, Some(release.binary()));
                 clusters[shard].change_build(0, None);
             }

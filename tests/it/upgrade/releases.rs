@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Release {
     /// Format version 1: only strings, no users.
     First,
@@ -13,6 +13,8 @@ pub(crate) enum Release {
     /// Version 0.1.1, with format version 7.
     Fourth,
     /// Version 0.1.2, with format version 8: JSON documents and secondary indexes.
+    Fifth,
+    /// Version 0.1.3, with format version 9: receipts of writes, and generations of indexes.
     Previous,
 }
 
@@ -23,7 +25,8 @@ impl Release {
             Self::Second => "85ffdcf",
             Self::Third => "ca96fc6",
             Self::Fourth => "9cb12102",
-            Self::Previous => "4d1be250",
+            Self::Fifth => "4d1be250",
+            Self::Previous => "6a604d8a",
         }
     }
 
@@ -34,6 +37,7 @@ impl Release {
             Self::Second => "FIRN_SECOND_RELEASE",
             Self::Third => "FIRN_THIRD_RELEASE",
             Self::Fourth => "FIRN_FOURTH_RELEASE",
+            Self::Fifth => "FIRN_FIFTH_RELEASE",
             Self::Previous => "FIRN_PREVIOUS_RELEASE",
         };
         let commit = self.commit();

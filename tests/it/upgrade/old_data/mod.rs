@@ -5,11 +5,13 @@
 //! * `single`, `node`: the directories of a single server and of a one-node cluster, both killed with SIGKILL. Keys
 //!   that start with `flushed:` are in SSTables. Keys that start with `logged:` are only in the log.
 //! * `checkpoint`, `dump`: copies of the single server, made before the `logged:` keys.
+//! * `large`, `backups`: from release 0.1.3 on, see [`large_values`].
 //!
 //! `UPDATE=1 cargo xtask compat` regenerates the archives. That is needed only after a change to the data below.
 
 mod collections;
 mod documents;
+mod large_values;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -219,7 +221,7 @@ impl Stage {
     fn write(self, client: &mut Client, release: Release) {
         let (name, prefix) = (self.name, format!("{}:", self.name));
         write_strings(client, &prefix);
-        if release == Release::Previous {
+        if release >= Release::Fifth {
             documents::write(client, &prefix);
         }
         if release != Release::First {
@@ -240,7 +242,7 @@ impl Stage {
     fn check_keys(self, client: &mut Client, release: Release) {
         let prefix = format!("{}:", self.name);
         check_strings(client, &prefix);
-        if release == Release::Previous {
+        if release >= Release::Fifth {
             documents::check(client, &prefix);
         }
         if release != Release::First {
@@ -253,7 +255,7 @@ impl Stage {
     /// Checks the keys, and also the data that a dump of the default namespace omits.
     fn check(self, client: &mut Client, release: Release) {
         self.check_keys(client, release);
-        if release == Release::Previous {
+        if release >= Release::Fifth {
             documents::check_indexes(client, &format!("{}:", self.name));
         }
         let other = format!("/v1/ns/other/keys/{}:text", self.name);
@@ -347,6 +349,10 @@ fn generate(release: Release, archive: &Path) {
     // The ballast file only reserves disk space, and the server recreates it.
     tar.arg("-czf").arg(archive).arg("--exclude=BALLAST");
     tar.args(["single", "node", "checkpoint", "dump"]);
+    if release >= Release::Previous {
+        large_values::generate(release, &test_dir);
+        tar.args(["large", "backups"]);
+    }
     child::succeed(tar.current_dir(test_dir.dir.path()));
 }
 
@@ -375,7 +381,7 @@ fn check(release: Release, archive: &Path) {
             client.ok("POST", "/v1/admin/compact", b"");
         }
         test_dir.run(&["verify", "--data-dir", name]).ok();
-        if release == Release::Previous && name == "single" {
+        if release >= Release::Fifth && name == "single" {
             documents::rebuild(&mut Client::new(
                 &start(None, &test_dir.path(name), &[]),
                 admin,
@@ -390,6 +396,9 @@ fn check(release: Release, archive: &Path) {
         .ok();
     let server = start(None, &test_dir.path("imported"), &[]);
     FLUSHED.check_keys(&mut Client::new(&server, None), release);
+    if release >= Release::Previous {
+        large_values::check(release, &test_dir);
+    }
 }
 
 fn fixture(release: Release) -> PathBuf {
@@ -421,6 +430,12 @@ fn data_of_the_fourth_release_opens() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
+fn data_of_the_fifth_release_opens() {
+    check(Release::Fifth, &fixture(Release::Fifth));
+}
+
+#[test]
 fn data_of_the_previous_release_opens() {
     check(Release::Previous, &fixture(Release::Previous));
 }
@@ -433,6 +448,7 @@ mod compat {
     fn newly_written_data_of_each_release_opens() {
         for release in [
             Release::Previous,
+            Release::Fifth,
             Release::Fourth,
             Release::Third,
             Release::Second,
