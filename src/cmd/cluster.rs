@@ -27,8 +27,8 @@ mod resize;
 
 /// Show and change cluster membership
 ///
-/// `init`, `join`, `state`, `clone`, `recover`, `resume`, `rejoin` and `reset-time` work on a data directory. The other
-/// commands contact any node.
+/// `init`, `join`, `state`, `clone`, `take-over`, `recover`, `resume`, `rejoin` and `reset-time` work on a data
+/// directory. The other commands contact any node.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Three nodes on one machine:\n  firn serve --data-dir d1 --peer-addr 127.0.0.1:7001 --init-cluster\n  firn serve --data-dir d2 --http 127.0.0.1:8082 --resp off --peer-addr 127.0.0.1:7002 --join 127.0.0.1:8080\n  firn serve --data-dir d3 --http 127.0.0.1:8083 --resp off --peer-addr 127.0.0.1:7003 --join 127.0.0.1:8080"
@@ -150,14 +150,20 @@ pub(crate) enum ClusterAction {
     ///
     /// Use this only after a permanent loss of quorum. All entries in this node's log are kept, committed or not.
     /// Acknowledged writes that only the lost nodes had are lost. The command asks the old members first, and is
-    /// refused while they have a quorum. They are fenced when they reach the new cluster, even if they were only cut
-    /// off. For a drill, use `clone`.
+    /// refused while they have a quorum, or run but cannot be asked. They are fenced when they reach the new cluster,
+    /// even if they were only cut off. For a drill, use `clone`.
     Recover(RecoverArgs),
     /// Copy a stopped node or a checkpoint into a separate store, for a drill or for staging
     ///
     /// The source stays as it is. The clone gets new IDs, never contacts its original, and uploads nothing beside the
     /// original's backups. The clone of a shard has only that shard's keys.
     Clone(CloneArgs),
+    /// Make a restored clone the replacement of its original, with the writes that it has taken since
+    ///
+    /// Run it on the directory that was restored, and for a sharded store on that of each shard. From its next start,
+    /// the cluster fences the original's nodes, and may upload beside their backups. The command is refused while they
+    /// have a quorum.
+    TakeOver(directory::TakeOverArgs),
     /// Print the state file of a node, which may be running; exits with 3 if the node is fenced
     State(StateArgs),
     /// Lift the fence of a stopped node; it checks everything again at its next start
@@ -242,6 +248,7 @@ pub(crate) fn run(args: ClusterArgs) -> Result<()> {
         }
         ClusterAction::Recover(args) => recover::run(&args),
         ClusterAction::Clone(args) => directory::clone(&args),
+        ClusterAction::TakeOver(args) => directory::take_over(&args),
         ClusterAction::State(args) => directory::state(&args),
         ClusterAction::Resume(args) => directory::resume(&args),
         ClusterAction::Rejoin(args) => directory::rejoin(&args),

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use firn_backup::records;
 use firn_engine::Db;
 use firn_engine::repair::{RepairReport, repair_dir};
 use firn_engine::verify::Problem;
@@ -96,6 +97,11 @@ pub(crate) fn run(args: &RepairArgs) -> Result<()> {
     });
     progress.finish();
     let mut report = report?;
+    if !report.losses.is_empty() {
+        let db = Db::open(&dir, options)?;
+        records::branch(&db, &env)?;
+        db.close()?;
+    }
     discard_wrong_indexes(&dir, &mut report)?;
     if args.format == ReportFormat::Json {
         output::print_json(&json!({

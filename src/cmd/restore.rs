@@ -48,8 +48,8 @@ use crate::text::KeyEncoding;
 ///
 /// A sharded store is restored to a consistent cut of all shards, with one data directory DIR/shard-N for each.
 ///
-/// Without --clone or --replace, the restore of a cluster asks the old members. If they have a quorum, it is a clone.
-/// Otherwise it replaces their cluster, and fences those that call it.
+/// Without --clone or --replace, the restore of a cluster asks the old members at its first start. If they have a
+/// quorum, it is a clone. Otherwise it replaces their cluster, and fences those that call it.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  firn restore /mnt/backups ./data\n  firn restore s3://bucket/shop ./data --at '2026-12-20 14:05'\n  firn restore /mnt/backups --from-ns shop --prefix user/ --server db:8080 --ns rescued"
@@ -248,13 +248,22 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     Ok(())
 }
 
-/// Says what the restore of a cluster has become.
+/// Says what the restore of a cluster will become.
 fn report(outcome: Outcome, intent: Intent) -> Result<()> {
     match outcome {
         Outcome::Clone(_) if intent == Intent::Clone => {
             output::note(format_args!("this is a clone, and replaces no cluster"));
         }
-        Outcome::Clone(_) | Outcome::Unclear(_) => {
+        Outcome::Clone(cause) => output::warn(format_args!(
+            "this is a clone for now, because {cause}. If it reaches no quorum of that cluster at its first start, it \
+             replaces it; for a drill, restore with --clone"
+        )),
+        Outcome::Undecided(_) => output::warn(format_args!(
+            "members of the original take connections, but could not be asked without their certificates or join \
+             token. The first start asks again, and replaces the original unless that has a quorum; for a drill, \
+             restore with --clone"
+        )),
+        Outcome::Unclear(_) => {
             output::warn(format_args!("{}", outcome.warning().unwrap_or_default()));
         }
         Outcome::Replace => output::warn(format_args!(

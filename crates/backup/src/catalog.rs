@@ -319,7 +319,8 @@ pub fn refuse_originals(repository: &Repository, originals: &[StoreId]) -> Resul
     };
     Err(Error::Usage(format!(
         "this store is a clone of store {}, and uploads nothing beside that store's backups: give it a destination \
-         (backup.to) of its own",
+         (backup.to) of its own. If it is a restored cluster that is to replace that store, stop it and run `firn \
+         cluster take-over`",
         chain.store()
     )))
 }

@@ -155,7 +155,7 @@ impl StoreChains<'_> {
             _ => format!(", restored from version {} of {parent}", parent_version.0),
         };
         Ok(format!(
-            "\n  --store {id}: {} to {}, {} writes, {state}{origin}",
+            "\n  --store {id}: {} to {}, up to version {}, {state}{origin}",
             utc(start_ms.unwrap_or_default()),
             utc(self.until_ms()),
             self.last_version().0
@@ -216,7 +216,7 @@ fn choose_a_chain(cause: &str, chains: [&Summary; 2]) -> Error {
     let lines = chains.map(|chain| {
         let (start, until) = (utc(chain.start_ms), utc(chain.until_ms));
         format!(
-            "\n  --chain {}: {start} to {until}, {} writes",
+            "\n  --chain {}: {start} to {until}, up to version {}",
             chain.short_name(),
             chain.last_version.0
         )

@@ -7,7 +7,8 @@
 //! note      the destination as it is configured, a line feed, and the store's chain
 //! store     identity | home (the rest): the data directory or the cluster that it belongs to
 //! origin    identity with ID 0 | home (the rest): what the store was restored from
-//! clone     u64...: the stores of which this one is a stated clone, and whose destinations it must not use
+//! clone     u64...: the stores of which this one is a clone, and whose destinations it must not use
+//! gaps      the versions that were skipped after a loss of writes; see `firn_replica::version_gap`
 //! clock     i64: milliseconds by which the time that decides expiry is ahead of the wall clock; absent means 0
 //! alive     u64: written only to extend the log of an idle store, where the chain's `head` cannot be replaced
 //! uploaded  u64: cluster nodes need not keep the changes before this version
@@ -23,12 +24,13 @@ use firn_engine::{Db, Error as EngineError, SeqNo, WriteBatch, WriteOptions};
 use firn_io::Env;
 use firn_io::codec::{Reader, put_u8, put_u64};
 use firn_io::rng::mix;
+use firn_replica::version_gap::{self, VersionGap};
 
 use crate::error::{Error, Result};
 use crate::names;
 
 /// The namespace of the records.
-pub const NAMESPACE: &str = "\u{1}backups";
+pub const NAMESPACE: &str = version_gap::NAMESPACE;
 /// The file in a temporary checkpoint that holds its [`Provenance`]. It is not part of the database.
 pub const IDENTITY_FILE: &str = "STORE-ID";
 
@@ -375,6 +377,23 @@ pub(crate) fn reset(db: &Db, origin: &Identity) -> Result<()> {
     db.write_record(ORIGIN, &[&origin.encode(), home.as_bytes()].concat(), false)
 }
 
+/// Makes a database that has lost writes skip their versions. That is durable with the next write.
+pub(crate) fn skip_lost_versions(db: &Db, env: &Env, last_used: SeqNo) -> Result<VersionGap> {
+    let gap = VersionGap::after(last_used.max(db.last_seqno()), env.clock.unix_ms());
+    db.skip_versions_to(gap.last_skipped)?;
+    Ok(gap)
+}
+
+/// Makes a standalone database that may lack writes of its store go on above all their versions, durably.
+///
+/// # Errors
+/// The store cannot be read or written.
+pub fn branch(db: &Db, env: &Env) -> Result<()> {
+    let mut gaps = version_gap::recorded(db)?;
+    gaps.push(skip_lost_versions(db, env, db.last_seqno())?);
+    db.write_record(version_gap::KEY, &version_gap::encode(&gaps), false)
+}
+
 /// The ID of the cluster of which a standalone database is a restore or a checkpoint.
 ///
 /// # Errors
@@ -418,7 +437,30 @@ pub fn mark_as_clone(db: &Db) -> Result<()> {
     db.write_record(CLONE, &encode_stores(&stores), false)
 }
 
-/// The stores of which this one is a stated clone, directly or through other copies.
+/// The store from whose backups this one was restored.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn restored_from(db: &Db) -> Result<Option<StoreId>> {
+    let origin = read_identity(db, ORIGIN)?.filter(|(origin, _)| origin.restored_ms != 0);
+    Ok(origin.map(|(origin, _)| origin.parent))
+}
+
+/// The key and the value of the record with which a restore stops being a clone of the store that it was restored from.
+/// `None` if it is no such clone. The restore of a clone stays a clone of that one's originals.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn end_of_clone(db: &Db) -> Result<Option<(&'static [u8], Vec<u8>)>> {
+    let mut stores = originals(db)?;
+    let Some(parent) = restored_from(db)?.filter(|parent| stores.contains(parent)) else {
+        return Ok(None);
+    };
+    stores.retain(|store| *store != parent);
+    Ok(Some((CLONE, encode_stores(&stores))))
+}
+
+/// The stores of which this one is a clone, directly or through other copies.
 ///
 /// # Errors
 /// The store cannot be read.

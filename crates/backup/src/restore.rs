@@ -5,7 +5,8 @@
 //! 2. Its subdirectory `store` gets hard links to the immutable files and copies of the others. It is opened with a
 //!    frozen clock, so that nothing expires.
 //! 3. The log is replayed up to that time. If it ends earlier than the destination says it should, the restore fails.
-//! 4. Expiry times are shifted by the time elapsed since then, and the caller applies its own changes.
+//! 4. The versions of later writes are [skipped](version_gap), expiry times are shifted by the time elapsed since then,
+//!    and the caller applies its own changes.
 //! 5. `store` is moved to the target, and the scratch directory is removed.
 //!
 //! A crash before step 5 leaves no database in the target, and a retry reuses the downloads.
@@ -19,6 +20,7 @@ use firn_engine::{Db, Options, ScanOptions, SeqNo, WriteBatch, WriteOptions};
 use firn_io::Env;
 use firn_io::clock::Clock;
 use firn_io::fs::{copy, link_or_copy};
+use firn_replica::version_gap::{self, VersionGap};
 
 use crate::base::Base;
 use crate::catalog::{log_after, utc};
@@ -29,7 +31,7 @@ pub use crate::download::Transfer;
 use crate::error::{Error, Result};
 use crate::log::{ReplayState, Segment};
 use crate::names::BaseName;
-use crate::records::{self, Identity, StoreId};
+use crate::records::{self, Identity, RecordStore as _, StoreId};
 use crate::repository::Repository;
 use crate::target::Target;
 
@@ -239,11 +241,12 @@ pub struct RestoreTime {
 pub type Finish<'a> = dyn FnMut(&Db, &RestoreTime) -> Result<()> + 'a;
 
 /// Shifts expiry times to the present, applies `finish`, and records the database's origin. The time that decided
-/// expiry was `offset_ms` ahead of the restored time.
+/// expiry was `offset_ms` ahead of the restored time. The database has skipped `gap`.
 pub(crate) fn finish_database(
     env: &Env,
     (db, clock): (&Db, &Arc<FrozenClock>),
     point: &RestorePoint,
+    gap: VersionGap,
     offset_ms: i64,
     finish: &mut Finish<'_>,
 ) -> Result<()> {
@@ -262,6 +265,7 @@ pub(crate) fn finish_database(
         ..Identity::default()
     };
     records::reset(db, &origin)?;
+    db.write_record(version_gap::KEY, &version_gap::encode(&[gap]), false)?;
     Ok(db.flush()?)
 }
 
@@ -307,7 +311,8 @@ pub fn restore(
             // Earlier releases recorded the time that decides expiry.
             None => 0,
         };
-        finish_database(env, (db, clock), &point, offset_ms, finish).map(|()| point)
+        let gap = records::skip_lost_versions(db, env, point.version)?;
+        finish_database(env, (db, clock), &point, gap, offset_ms, finish).map(|()| point)
     })?;
     target.install(&store)?;
     Ok(point)

@@ -5,6 +5,7 @@
 
 use firn_engine::{Db, SeqNo};
 use firn_io::Env;
+use firn_replica::version_gap;
 
 use crate::catalog::{self, Summary};
 use crate::change_log::{ChangeLog, ChangeReader, Read};
@@ -55,6 +56,12 @@ pub(crate) fn compare(
     if db.snapshot().seqno() < segment.last {
         return Ok((summary, Relation::Behind(segment.last)));
     }
+    let gaps = version_gap::recorded(db)?;
+    if gaps.iter().any(|gap| gap.contains(segment.last)) {
+        return Ok((summary, Relation::Diverged));
+    }
+    // The log from before a gap is gone, but the gap tells how far it went.
+    let precedes_gap = gaps.iter().any(|gap| segment.last <= gap.last_used);
     if let ChangeLog::Wal(_) = log {
         // Writes of a killed process were recovered, but may not be durable yet.
         db.sync()?;
@@ -74,7 +81,7 @@ pub(crate) fn compare(
     } else {
         match segment.matches_store(db)? {
             Some(false) => return Ok((summary, Relation::Diverged)),
-            matches => matches.is_some(),
+            matches => matches.is_some() || precedes_gap,
         }
     };
     let has_next = !matches!(ChangeReader::new(next).read(log, db, env)?, Read::Missing);

@@ -208,11 +208,11 @@ impl Restorer<'_> {
         let dir = self.work_path(CATALOG_SHARD, "store");
         self.rename(&self.work_path(CATALOG_SHARD, "replayed"), &dir)?;
         with_database(self.env, &dir, self.options, |db, clock| {
-            db.skip_versions_to(point.version)?;
+            let gap = records::skip_lost_versions(db, self.env, point.version)?;
             forget_disabled_shards(db)?;
             let (offset_ms, none) = (records::clock_offset_ms(db)?, BTreeSet::new());
             let finish = &mut |db: &Db, time: &RestoreTime| finisher.finish(db, time, &none);
-            finish_database(self.env, (db, clock), point, offset_ms, finish)
+            finish_database(self.env, (db, clock), point, gap, offset_ms, finish)
         })?;
         Ok(dir)
     }
@@ -403,11 +403,11 @@ fn carry_out(
         let dir = restorer.work_path(shard, "store");
         restorer.rename(&restorer.work_path(shard, "replayed"), &dir)?;
         with_database(env, &dir, options, |db, clock| {
-            db.skip_versions_to(point.version)?;
+            let gap = records::skip_lost_versions(db, env, point.version)?;
             at_cut.resolve(&at_cut.0[&shard], db, store)?;
             let offset_ms = records::clock_offset_ms(db)?;
             let finish = &mut |db: &Db, time: &RestoreTime| finisher.finish(db, time, &restored);
-            finish_database(env, (db, clock), point, offset_ms, finish)
+            finish_database(env, (db, clock), point, gap, offset_ms, finish)
         })?;
         restorer.rename(&dir, &finished)?;
     }

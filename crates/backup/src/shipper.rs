@@ -25,6 +25,7 @@ use firn_io::Env;
 use firn_io::fs::scratch::ScratchDir;
 use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
+use firn_replica::version_gap;
 use parking_lot::Mutex;
 
 use crate::catalog;
@@ -643,8 +644,10 @@ impl Shipper {
         if unreached.is_some_and(|last| last <= version) {
             return Ok(None);
         }
+        let gaps = version_gap::recorded(&db)?;
+        let lacks = |last: SeqNo| last > version || gaps.iter().any(|gap| gap.contains(last));
         has_diverged |= unreached.is_some()
-            || (own.iter()).any(|chain| chain.has_log && chain.last_version > version);
+            || (own.iter()).any(|chain| chain.has_log && lacks(chain.last_version));
         if !is_copy && !has_diverged {
             return self.start_chain(identity, notice).map(Some);
         }

@@ -17,7 +17,7 @@ pub enum Reason {
     Diverged,
     /// Another cluster has taken the place of its own.
     Replaced,
-    /// It is meant to replace a cluster that still has a quorum.
+    /// It is meant to replace a cluster that still has a quorum, or that could not be asked.
     OriginalServes,
     /// It has started a cluster where another one expects a node. A directory that is no node yet may still join.
     SecondCluster,
@@ -60,8 +60,8 @@ impl Reason {
                  mistake, stop the new cluster, and run `firn cluster resume`"
             }
             Self::OriginalServes => {
-                "To replace the original, stop its nodes, and run `firn cluster resume` if this node has exited. For \
-                 a drill, run `firn cluster clone`"
+                "To replace the original, stop its nodes, and run `firn cluster resume` if this node has exited. If \
+                 something else has their addresses, add --force. For a drill, run `firn cluster clone`"
             }
             Self::SecondCluster => {
                 "`firn cluster rejoin` sets that data aside, to join the other cluster. To keep a separate cluster \

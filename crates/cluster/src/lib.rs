@@ -12,7 +12,7 @@
 //!
 //! 1. **An address says where to try, not who is there.** Only a [`Replacement`] lets one cluster fence another.
 //! 2. **A replacement is refused while its original has a quorum within reach,** unless it is forced. The original is
-//!    asked when the replacement is made, and again before it first runs.
+//!    asked when the replacement is made, and again before it first runs. A failure to ask proves nothing.
 //! 3. **A fence outlasts its evidence,** because the witness may stop. Only what the other shards say is not stored,
 //!    since a shard asks them at every start.
 //! 4. **A fenced node keeps its data,** which may be the only copy. A command resumes it, and another lets it rejoin.

@@ -159,6 +159,7 @@ pub(crate) fn decode(markers: &Markers, saved: State) -> State {
         logins: markers.get(LOGIN).cloned(),
         clone_of: saved.clone_of,
         replacement: saved.replacement,
+        siblings: saved.siblings,
         predecessors: predecessors.filter_map(ClusterId::parse).collect(),
         known: text(KNOWN)
             .lines()
@@ -171,9 +172,10 @@ pub(crate) fn decode(markers: &Markers, saved: State) -> State {
             .get(SHARDS)
             .map(|all| all.lines().filter_map(parse_pair).collect()),
     };
-    // A replacement has known no other member when it is made. So an earlier release has run this one.
+    // A new replacement has known no other member, unless it was a clone. So an earlier release has run this one.
     if !state.known.is_empty()
         && state.fence.is_none()
+        && state.clone_of.is_none()
         && let Some(replacement) = &mut state.replacement
     {
         replacement.is_confirmed = true;

@@ -8,6 +8,9 @@
 //! | replace | refused | a replacement |
 //! | force | a replacement | a replacement |
 //!
+//! **A member that [cannot be asked](Answer::Unknown) is not lost.** Only force replaces its cluster. What a restore
+//! finds at its download is provisional: its first start decides.
+//!
 //! A replacement tells the old nodes that call it. Only one that the operator has asked for by name also calls them,
 //! because any other may be a drill that was cut off.
 
@@ -79,6 +82,8 @@ pub enum Answer {
     Running,
     /// It is ready, and so reaches a quorum, which may have other members by now.
     Serving,
+    /// Something runs there, but does not tell this caller what it is, as after a failed TLS handshake.
+    Unknown,
 }
 
 /// The answers, by old member. Silence and the nodes of other clusters have no entry.
@@ -111,6 +116,8 @@ pub enum Outcome {
     Replace,
     /// Nothing, for this reason.
     Refuse(String),
+    /// Nothing yet, because members could not be asked. The text says what to do.
+    Undecided(String),
 }
 
 impl Outcome {
@@ -119,12 +126,14 @@ impl Outcome {
         match self {
             Self::Clone(cause) => Some(format!(
                 "this is a clone, because {cause}. It replaces no cluster, and makes no backups until it has a \
-                 backup.to of its own. To take the original's place, stop that and restore with --replace"
+                 backup.to of its own. To take the original's place, stop both, and run `firn cluster take-over` on \
+                 this directory"
             )),
             Self::Unclear(cause) => Some(format!(
                 "this replaces no cluster, because {cause}. If it uploads beside the original's backups, a later \
                  restore may choose its data; for a drill, restore with --clone"
             )),
+            Self::Undecided(cause) => Some(cause.clone()),
             Self::Replace | Self::Refuse(_) => None,
         }
     }
@@ -133,8 +142,9 @@ impl Outcome {
     pub fn of_store(shards: Vec<Self>) -> Option<Self> {
         shards.into_iter().min_by_key(|outcome| match outcome {
             Self::Clone(_) | Self::Refuse(_) => 0,
-            Self::Unclear(_) => 1,
-            Self::Replace => 2,
+            Self::Undecided(_) => 1,
+            Self::Unclear(_) => 2,
+            Self::Replace => 3,
         })
     }
 }
@@ -159,7 +169,12 @@ impl Replacement {
         if self.intent == Intent::Clone {
             return Outcome::Clone("a clone was asked for".into());
         }
-        let obstacle = self.obstacle(answers);
+        let obstacle = self.living_quorum(answers);
+        if obstacle.is_none()
+            && let Some(finding) = self.unknown_members(answers)
+        {
+            return Outcome::Undecided(finding);
+        }
         if self.is_stated() || self.position.is_some() {
             return obstacle.map_or(Outcome::Replace, Outcome::Refuse);
         }
@@ -179,14 +194,24 @@ impl Replacement {
 
     /// Why the original must not be replaced.
     pub(crate) fn obstacle(&self, answers: &Answers) -> Option<String> {
-        if self.intent == Intent::Force || !self.has_quorum(answers) {
+        self.living_quorum(answers)
+            .or_else(|| self.unknown_members(answers))
+    }
+
+    fn living_quorum(&self, answers: &Answers) -> Option<String> {
+        let runs = |old: &&OldMember| {
+            matches!(
+                answers.get(&old.node),
+                Some(Answer::Running | Answer::Serving)
+            )
+        };
+        let voters = self.members.0.iter().filter(|old| old.is_voter);
+        let has_quorum = voters.clone().filter(runs).count() > voters.count() / 2
+            || answers.values().any(|answer| *answer == Answer::Serving);
+        if self.intent == Intent::Force || !has_quorum {
             return None;
         }
-        let running = self
-            .members
-            .0
-            .iter()
-            .filter(|old| answers.contains_key(&old.node));
+        let running = self.members.0.iter().filter(runs);
         let addresses = Vec::from_iter(running.map(|old| old.peer.as_str())).join(", ");
         Some(format!(
             "the cluster {} still has a quorum, and answers at {addresses}",
@@ -194,10 +219,18 @@ impl Replacement {
         ))
     }
 
-    fn has_quorum(&self, answers: &Answers) -> bool {
-        let voters = self.members.0.iter().filter(|old| old.is_voter);
-        let running = voters.clone().filter(|old| answers.contains_key(&old.node));
-        running.count() > voters.count() / 2
-            || answers.values().any(|answer| *answer == Answer::Serving)
+    /// One is enough, because it may be ready with members that have joined since.
+    fn unknown_members(&self, answers: &Answers) -> Option<String> {
+        let is_unknown = |old: &&OldMember| answers.get(&old.node) == Some(&Answer::Unknown);
+        let unknown = self.members.0.iter().filter(is_unknown);
+        let addresses = Vec::from_iter(unknown.map(|old| old.peer.as_str())).join(", ");
+        if self.intent == Intent::Force || addresses.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "the cluster {} may still have a quorum: its members at {addresses} take connections, but could not be \
+             asked. Pass --config with the certificates and the join token of its nodes",
+            self.cluster
+        ))
     }
 }

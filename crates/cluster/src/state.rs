@@ -33,10 +33,13 @@ pub struct State {
     pub standby_ms: Option<u64>,
     /// The login settings that the node has had.
     pub logins: Option<String>,
-    /// The cluster whose data this one has started from without replacing it.
+    /// The cluster whose data this one has started from as a clone.
     pub clone_of: Option<ClusterId>,
     /// On the first node of a replacement, its record.
     pub replacement: Option<Replacement>,
+    /// Until a restored shard first starts, the records of the shards that were restored with it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub siblings: Vec<Replacement>,
     /// The clusters whose place this one has taken, and theirs.
     pub predecessors: BTreeSet<ClusterId>,
     /// The other nodes that are, or have been, members.
@@ -69,14 +72,42 @@ impl State {
         self.replacement.as_ref().filter(|it| !it.is_confirmed)
     }
 
+    /// Records what a restore has found at its download. Only what the operator has asked for is final.
+    pub fn note_restore(&mut self, replacement: Replacement, outcome: &Outcome) {
+        if replacement.intent == Intent::Clone || matches!(outcome, Outcome::Refuse(_)) {
+            self.settle(replacement, outcome);
+        } else {
+            self.predecessors.insert(replacement.cluster);
+            self.replacement = Some(replacement);
+        }
+    }
+
+    /// Makes a clone the replacement of its original.
+    ///
+    /// # Errors
+    /// The original has a quorum, or could not be asked.
+    pub fn take_over(&mut self, replacement: Replacement, answers: &Answers) -> Result<(), String> {
+        if let Some(finding) = replacement.obstacle(answers) {
+            return Err(format!(
+                "{finding}. Nothing was changed. To replace that cluster, stop its nodes first, or pass --force"
+            ));
+        }
+        self.clone_of = Some(replacement.cluster);
+        self.fence
+            .take_if(|fence| fence.reason == Reason::OriginalServes);
+        self.settle(replacement, &Outcome::Replace);
+        Ok(())
+    }
+
     /// Records what a restored database is, before it becomes a node.
     pub fn settle(&mut self, replacement: Replacement, outcome: &Outcome) {
         let original = replacement.cluster;
         self.replacement = Some(replacement);
         self.predecessors.insert(original);
+        self.siblings.clear();
         match outcome {
             Outcome::Replace => {}
-            Outcome::Refuse(finding) => {
+            Outcome::Refuse(finding) | Outcome::Undecided(finding) => {
                 self.fence = Some(Fence::new(Reason::OriginalServes, finding))
             }
             Outcome::Clone(_) | Outcome::Unclear(_) => {
@@ -123,7 +154,7 @@ impl State {
     /// The first step of a recovery, before the IDs and the log change.
     ///
     /// # Errors
-    /// The original has a quorum.
+    /// The original has a quorum, or could not be asked.
     pub fn begin_recovery(
         &mut self,
         replacement: Replacement,

@@ -18,19 +18,26 @@
 //!
 //! # Recovering from quorum loss
 //!
-//! [`recover`] appends a membership entry that makes this node the only member, in a term above any it has seen. On
-//! restart the node elects itself and commits its whole log, including entries that never reached a quorum, because
-//! that log is the only remaining record of acknowledged writes. Entries that only other nodes had are lost, and this
-//! node cannot detect that. The other nodes must never rejoin with their old data. A shard also gets the step
-//! that [suspends](Step::Suspend) it, before that entry.
+//! 1. [`recover`] appends a membership entry that makes this node the only member, in a term above any it has seen. A
+//!    shard first gets the step that [suspends](Step::Suspend) it.
+//! 2. It applies the whole log, including entries that never reached a quorum, because that log is the only remaining
+//!    record of acknowledged writes. Entries that only other nodes had are lost, and this node cannot detect that.
+//! 3. A last, blank entry leaves a [gap](crate::version_gap) for their versions.
+//! 4. The log does not tell that, so it is purged. Joining nodes of any release get the gap with a snapshot, and every
+//!    earlier watch is too old.
+//!
+//! After a crash, the caller must repeat the recovery before the node runs. The other nodes must never rejoin with
+//! their old data.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_engine::batch::BatchReader;
 use firn_engine::filenames::{CURRENT, WAL_DIR};
+use firn_engine::state_machine::apply::Change;
 use firn_engine::version::edit::Applied;
-use firn_engine::{Db, Options, WriteBatch};
+use firn_engine::{Db, Options, SeqNo, WriteBatch};
 use firn_io::Env;
 use firn_io::wal::segment::is_log_file;
 
@@ -41,6 +48,7 @@ use crate::log_store::{LogStore, LogStoreOptions};
 use crate::machine::{LogLink, RaftMetadata, StateMachine};
 use crate::shard::{Causes, Step};
 use crate::types::{Entry, LogId, Member, Membership, NodeId, Payload, Vote};
+use crate::version_gap::{self, VersionGap};
 
 /// The entry that bootstraps a cluster.
 const FIRST: LogId = LogId { term: 0, index: 0 };
@@ -267,9 +275,59 @@ pub fn recover(
     log.save_vote(vote, Box::new(|_| {}))?;
     log.append(entries.collect(), Box::new(|_| {}))?;
     log.sync()?;
+    apply_log(&log, &machine)?;
+    let index = machine.applied().map_or(0, |id| id.index + 1);
+    skip_lost_versions(env, &log, &machine, LogId { term, index })?;
     machine.close(Duration::MAX)?;
     log.close()?;
     Ok(found)
+}
+
+/// Applies and flushes all entries, whether or not they are committed.
+fn apply_log(log: &LogStore, machine: &StateMachine) -> Result<()> {
+    loop {
+        let next = machine.applied().map_or(0, |id| id.index + 1);
+        let entries = log.entries(next, u64::MAX, READ_BYTES)?;
+        if entries.is_empty() {
+            return Ok(());
+        }
+        for entry in &entries {
+            machine.apply(entry)?;
+        }
+        machine.db().flush()?;
+    }
+}
+
+/// Steps 3 and 4 of a recovery. `id` follows the last entry, which is applied.
+fn skip_lost_versions(env: &Env, log: &LogStore, machine: &StateMachine, id: LogId) -> Result<()> {
+    let payload = Payload::Blank;
+    log.append(vec![Entry { id, payload }], Box::new(|_| {}))?;
+    log.sync()?;
+    let db = machine.db();
+    let gap = VersionGap::after(db.last_seqno(), env.clock.unix_ms());
+    let mut gaps = version_gap::recorded(&db)?;
+    gaps.push(gap);
+    let position = Applied {
+        term: id.term,
+        index: id.index,
+    };
+    machine.applier().apply_with(position, 0, None, |entry| {
+        entry.skip_versions_to(gap.last_skipped);
+        if let Some(namespace) = entry.namespace_id(version_gap::NAMESPACE) {
+            let mut record = WriteBatch::new();
+            record.put(namespace, version_gap::KEY, &version_gap::encode(&gaps))?;
+            let batch = BatchReader::new(record.seal(SeqNo::ZERO))
+                .map_err(|detail| firn_engine::Error::InvalidArgument(detail.into()))?;
+            entry.apply(&Change::Write {
+                requirements: &[],
+                batch,
+            })?;
+        }
+        Ok(())
+    })?;
+    db.flush()?;
+    log.purge(id)?;
+    Ok(log.sync()?)
 }
 
 /// Copies the contents of a stopped node, with its whole log applied, to `to` as a standalone database. Entries that
@@ -282,17 +340,7 @@ pub fn salvage(env: &Env, root: &Path, node: NodeId, options: &Options, to: &Pat
     let data_dir = DataDir::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
     let machine = StateMachine::open(env.clone(), data_dir, options.clone(), Arc::default(), None)?;
     let log = machine.open_log(env.clone(), node, &LogStoreOptions::default())?;
-    loop {
-        let next = machine.applied().map_or(0, |id| id.index + 1);
-        let entries = log.entries(next, u64::MAX, READ_BYTES)?;
-        if entries.is_empty() {
-            break;
-        }
-        for entry in &entries {
-            machine.apply(entry)?;
-        }
-        machine.db().flush()?;
-    }
+    apply_log(&log, &machine)?;
     machine.db().checkpoint(to)?;
     machine.close(Duration::MAX)?;
     log.close()?;
@@ -459,7 +507,7 @@ mod tests {
         let found = recover(&env, &env, root, 1, &options()).unwrap();
         assert_eq!(found.last, Some(FIRST));
         let recovered_again = recover(&env, &env, root, 1, &options()).unwrap();
-        let last = LogId { term: 1, index: 1 };
+        let last = LogId { term: 1, index: 2 };
         assert_eq!(recovered_again.last, Some(last));
         assert_eq!(recovered_again.before, single_node(1, member()));
         let other = recover(&env, &env, root, 2, &options()).unwrap_err();

@@ -54,9 +54,9 @@
 //! Module order, bottom first (a module uses only modules before it in this list): `planted`, `tasks`, `sim_control`,
 //! `cancellation`, `task_report`, `batching`, `time`, `clock_offset`, `codec`, `wire`, `types`, `log_retention`,
 //! `outcome`, `request_id`, `receipts`, `observation`, `condition_keys`, `index_marks`, `shard`, `command`, `history`,
-//! `digest`, `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`, `machine`, `adopt`,
-//! `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::patience`, `raft::log`,
-//! `raft::machine`, `raft::learners`, `raft::net`, `replicator`, `node`.
+//! `digest`, `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`, `version_gap`,
+//! `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`,
+//! `raft::patience`, `raft::log`, `raft::machine`, `raft::learners`, `raft::net`, `replicator`, `node`.
 
 #![deny(missing_docs)]
 
@@ -95,6 +95,7 @@ mod time;
 pub mod transfer;
 pub mod transport;
 pub mod types;
+pub mod version_gap;
 pub mod wire;
 
 pub use crate::clock_offset::FILE as LAG_FILE;

@@ -561,6 +561,11 @@ impl StateMachine {
         Db::clone(&self.shared.db.load())
     }
 
+    /// The engine's applier, for a recovery. The machine does not notice its use, and must be closed afterwards.
+    pub(crate) fn applier(&self) -> Arc<Applier> {
+        Arc::clone(&self.shared.opened.lock().applier)
+    }
+
     /// The state of the shard, if the cluster is one.
     #[inline]
     pub(crate) fn fence(&self) -> &Fence {

@@ -1,9 +1,10 @@
-//! `firn cluster state`, `clone`, `resume`, `rejoin` and `reset-time`, which work on a node's directory.
+//! `firn cluster state`, `clone`, `take-over`, `resume`, `rejoin` and `reset-time`, which work on a node's directory.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use firn_cluster::Intent;
 use firn_io::Env;
 use firn_server::cluster::stopped::{self, Kept, NodeDir};
 use firn_server::config::Machine;
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::cmd::confirm;
 use crate::exit::{Exit, Failure, Result};
+use crate::flags::ReplaceArgs;
 use crate::flags::parse::path;
 use crate::output::{self, ReportFormat, note, warn};
 use crate::{host, store};
@@ -34,6 +36,18 @@ pub(crate) struct CloneArgs {
     /// Data directory to copy; it must not be in use by a server
     #[arg(long, value_name = "DIR", value_parser = path())]
     data_dir: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TakeOverArgs {
+    /// Data directory; it must not be in use by a server
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    data_dir: PathBuf,
+    #[command(flatten)]
+    replace: ReplaceArgs,
+    /// Skip the confirmation prompt
+    #[arg(long, short)]
+    yes: bool,
 }
 
 #[derive(Debug, Args)]
@@ -132,6 +146,27 @@ pub(super) fn clone(args: &CloneArgs) -> Result<()> {
     note(format_args!(
         "{} is a clone; serve it alone, or with --init-cluster",
         args.target.display()
+    ));
+    Ok(())
+}
+
+pub(super) fn take_over(args: &TakeOverArgs) -> Result<()> {
+    let dir = existing(&args.data_dir)?;
+    let warning = format!(
+        "this makes {} replace the cluster from whose backups it was restored, and fences its nodes, even if they are \
+         only cut off; their writes since the restore point are lost",
+        dir.display()
+    );
+    confirm(args.yes, &warning)?;
+    let intent = match args.replace.intent() {
+        Intent::Unstated => Intent::Replace,
+        stated => stated,
+    };
+    let config = args.replace.node_config()?;
+    let original =
+        stopped::take_over(&Env::os(2), &dir, &config, intent).map_err(ServeError::from)?;
+    note(format_args!(
+        "start the node; it then replaces the cluster {original}"
     ));
     Ok(())
 }

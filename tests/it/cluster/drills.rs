@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use firn_testkit::certificates::{authority, issue};
 use firn_testkit::process::{Node, ProcessOutput, TestDir, child, wait_until_all_ready};
 use firn_testkit::wait::until;
 
@@ -267,6 +268,12 @@ fn restores_spare_what_has_survived_the_loss_of_a_shard() {
 
     run("restore b new --replace --allow-older").says(4, "still has a quorum");
     run("cluster state --data-dir new/shard-1").fails(3);
+    run("restore b unstated --allow-older").ok();
+    std::fs::rename(test_dir.path("unstated/shard-1"), test_dir.path("part")).unwrap();
+    let mut part = Node::new(&test_dir, "part");
+    part.start_listening(&["--init-cluster"]);
+    assert!(part.saved_state()["clone_of"].is_string());
+    part.kill();
     for _ in 0..2 {
         store(&format!("shards restore 1 b --yes --resume --at {at}")).says(0, r#""m" to "w""#);
         assert_eq!(first.get("n"), b"1");
@@ -445,15 +452,142 @@ fn only_a_stopped_node_forgets_the_lag_of_its_time() {
     }
 }
 
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn members_that_cannot_be_asked_do_not_count_as_lost() {
+    let test_dir = TestDir::new();
+    let run = |line: &str| firn(&test_dir, line);
+    let [own, foreign] = [1, 2].map(|number| {
+        let dir = test_dir.path(&format!("tls-{number}"));
+        std::fs::create_dir(&dir).unwrap();
+        let authority = authority(number);
+        let files = issue(&dir, &authority, &[&authority], "127.0.0.1");
+        let settings = ["tls", "peer"].map(|side| {
+            format!(
+                "{side}_cert = {:?}\n{side}_key = {:?}\n{side}_ca = {:?}\n",
+                files.cert, files.key, files.ca
+            )
+        });
+        let text = format!("peer_addr = \"127.0.0.1:0\"\n{}", settings.concat());
+        std::fs::write(dir.join("firn.toml"), text).unwrap();
+        format!("--config={}/firn.toml", dir.display())
+    });
+    let mut original = start(&test_dir, "original", &["--init-cluster"]);
+    run(&format!("backup b --server {}", original.http)).ok();
+    original.stop();
+    child::succeed(
+        Command::new("cp")
+            .arg("-R")
+            .arg(&original.dir)
+            .arg(test_dir.path("copy")),
+    );
+    original.start_listening(&[&own]);
+
+    let state = run("cluster state --data-dir copy").ok();
+    let recover = "cluster recover --data-dir copy --yes";
+    run(recover).says(4, "could not be asked");
+    run(&format!("{recover} --replace {foreign}")).says(4, "could not be asked");
+    run(&format!("{recover} {own}")).says(4, "still has a quorum");
+    assert_eq!(run("cluster state --data-dir copy").ok(), state);
+
+    run("restore b new").says(0, "could not be asked");
+    run("backup b --data-dir new").says(2, "is a clone of store");
+    let mut new = Node::new(&test_dir, "new");
+    new.flags(&["--init-cluster"]);
+    assert!(new.start_refused().contains("could not be asked"));
+
+    // A proxy without a server is no member.
+    original.kill();
+    let proxy = std::net::TcpListener::bind(&original.peer).unwrap();
+    std::thread::spawn(move || proxy.incoming().for_each(drop));
+    run(recover).ok();
+    run("cluster resume --data-dir new").ok();
+    new.start();
+    wait_until_backed_up(&test_dir, &new);
+}
+
+fn wait_until_backed_up(test_dir: &TestDir, node: &Node) {
+    let line = format!("backup b --server {}", node.http);
+    until(&line, || (firn(test_dir, &line).code == 0).then_some(()));
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn a_restore_beside_its_original_can_still_replace_it() {
+    let test_dir = TestDir::new();
+    let run = |line: &str| firn(&test_dir, line);
+    let mut original = start(&test_dir, "original", &["--init-cluster"]);
+    let id = original.json("/v1/cluster")["cluster"].clone();
+    run(&format!("backup b --server {}", original.http)).ok();
+    for name in ["early", "late", "alone"] {
+        run(&format!("restore b {name}")).says(0, "a clone for now");
+    }
+    run("restore b stated --clone").ok();
+    let mut early = start(&test_dir, "early", &["--init-cluster"]);
+    early.put("a", b"1");
+    let take_over = "cluster take-over --data-dir early --yes";
+    run(take_over).says(4, "in use");
+    early.stop();
+    run(take_over).says(4, "still has a quorum");
+    original.stop();
+    run("cluster take-over --data-dir original --yes").says(4, "is not a clone");
+
+    let stated = start(&test_dir, "stated", &["--init-cluster"]);
+    run(&format!("backup b --server {}", stated.http)).says(2, "is a clone of store");
+    let late = start(&test_dir, "late", &["--init-cluster"]);
+    assert_eq!(late.saved_state()["predecessors"][0], id);
+    run(&format!("backup b --server {}", late.http)).ok();
+    let mut alone = Node::standalone(&test_dir, "alone");
+    alone.start_listening(&["--backup-to", test_dir.path("b").to_str().unwrap()]);
+    run(&format!("backup b --server {}", alone.http)).ok();
+
+    run(take_over).ok();
+    early.start();
+    wait_until_backed_up(&test_dir, &early);
+    assert_eq!(early.get("a"), b"1");
+    original.start();
+    assert_ne!(original.wait_for_exit(), Some(0));
+    assert_eq!(original.saved_state()["fence"]["reason"], "replaced");
+}
+
 mod compat {
     use super::*;
     use crate::upgrade::releases::Release;
 
     #[test]
     #[ignore = "needs earlier releases: cargo xtask compat"]
-    fn a_fence_holds_in_both_releases() {
+    fn a_node_of_the_previous_release_gets_the_versions_of_a_recovery() {
         let test_dir = TestDir::new();
-        let previous = Some(Release::Previous.binary());
+        let mut survivor = start(&test_dir, "survivor", &["--init-cluster"]);
+        survivor.put("a", b"1");
+        survivor.kill();
+        firn(&test_dir, "cluster recover --data-dir survivor --yes").ok();
+        survivor.start();
+        let mut old = Node::new(&test_dir, "old");
+        old.build = Some(Release::Previous.binary());
+        old.flags(&["--join", &survivor.http]);
+        old.start();
+        wait_until_all_ready([&old, &survivor], 2);
+        old.put("a", b"2");
+        let [theirs, ours] = [&old, &survivor].map(|node| node.request("GET", "/v1/keys/a", b""));
+        assert_eq!(theirs.header("etag").unwrap(), ours.header("etag").unwrap());
+    }
+
+    #[test]
+    #[ignore = "needs earlier releases: cargo xtask compat"]
+    fn a_fence_holds_in_the_previous_release() {
+        fence_in_both_releases(Release::Previous);
+    }
+
+    #[test]
+    #[ignore = "needs earlier releases: cargo xtask compat"]
+    fn a_fence_holds_in_the_fifth_release() {
+        fence_in_both_releases(Release::Fifth);
+    }
+
+    fn fence_in_both_releases(release: Release) {
+        let test_dir = TestDir::new();
+        let previous = Some(release.binary());
         let mut old = Node::new(&test_dir, "old");
         let mut survivor = Node::new(&test_dir, "survivor");
         old.flags(&["--init-cluster"]);

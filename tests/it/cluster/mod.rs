@@ -6,6 +6,7 @@ mod drills;
 mod emulated;
 pub(crate) mod failover;
 mod identity;
+mod lost_versions;
 mod member_health;
 mod rejoin;
 // Only Linux has all of 127.0.0.0/8 on its loopback interface.

@@ -1,10 +1,10 @@
-//! A client that keeps writing and reading while a page runs, on one connection and without retries.
+//! A client that keeps writing and reading while a page runs, through one server and without retries.
 
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use firn_testkit::http::Connection;
+use firn_client::{Client, blocking};
 
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -14,24 +14,22 @@ pub(super) struct Load {
 }
 
 impl Load {
-    pub(super) fn start(address: String) -> Self {
+    /// With the certificate of a CA, it uses TLS.
+    pub(super) fn start(address: String, ca: Option<Vec<u8>>) -> Self {
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            let mut connection = Connection::open(&address).unwrap();
+            let builder = match ca {
+                Some(ca) => Client::builder(&format!("https://{address}")).ca(ca),
+                None => Client::builder(&address),
+            };
+            let client = blocking::Client::build(builder.retries(0).direct_routing(false)).unwrap();
             let mut writes = 0;
             loop {
                 writes += 1;
                 let value = format!("{writes}").into_bytes();
-                let written = connection.request("PUT", "/v1/keys/load", &value).unwrap();
-                assert_eq!(written.status, 204, "{written:?}");
+                client.put("load", value.clone()).unwrap();
                 let is_last = stopped.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
-                assert_eq!(
-                    connection
-                        .request("GET", "/v1/keys/load", b"")
-                        .unwrap()
-                        .body,
-                    value
-                );
+                assert_eq!(client.get("load").unwrap().unwrap().value, value);
                 if is_last {
                     return writes;
                 }

@@ -30,8 +30,7 @@ fn runnable_blocks(page: &str) -> Vec<Block> {
     blocks
 }
 
-fn run_page(page: &str, redis_cli: RedisCli) {
-    let mut shell = Shell::new(redis_cli);
+fn run_page(page: &str, mut shell: Shell) {
     let mut commands = 0;
     for block in runnable_blocks(page) {
         commands += shell.run_block(&block);
@@ -47,7 +46,7 @@ macro_rules! pages {
             #[test]
             $(#[$attribute])*
             fn $test() {
-                run_page($page, RedisCli::BuiltIn);
+                run_page($page, Shell::new(RedisCli::BuiltIn));
             }
         )*
     };
@@ -94,6 +93,35 @@ pages! {
     watch "guides/watch.md",
 }
 
+/// The guides for operators run a second time, on servers with certificates.
+macro_rules! pages_with_tls {
+    ($($test:ident $page:literal,)*) => {
+        $(
+            #[test]
+            #[ignore = "slow: cargo xtask test"]
+            fn $test() {
+                let mut shell = Shell::new(RedisCli::BuiltIn);
+                shell.use_tls();
+                run_page($page, shell);
+            }
+        )*
+    };
+}
+
+pages_with_tls! {
+    add_shard_with_tls "guides/add-shard.md",
+    back_up_with_tls "guides/back-up.md",
+    drills_with_tls "guides/drills.md",
+    fenced_with_tls "guides/fenced.md",
+    lost_volumes_with_tls "guides/lost-volumes.md",
+    recover_with_tls "guides/recover.md",
+    replace_node_with_tls "guides/replace-node.md",
+    restore_with_tls "guides/restore.md",
+    standby_with_tls "guides/standby.md",
+    upgrade_with_tls "guides/upgrade.md",
+    volume_snapshots_with_tls "guides/volume-snapshots.md",
+}
+
 #[test]
 #[ignore = "needs redis-server and redis-cli: cargo xtask redis"]
 fn the_pages_work_with_the_programs_of_redis() {
@@ -102,7 +130,7 @@ fn the_pages_work_with_the_programs_of_redis() {
             .iter()
             .any(|block| block.text.contains("redis-cli"))
         {
-            run_page(page, RedisCli::Installed);
+            run_page(page, Shell::new(RedisCli::Installed));
         }
     }
 }

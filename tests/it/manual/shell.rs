@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use firn_testkit::address::free_address;
+use firn_testkit::certificates::{authority, issue};
 use firn_testkit::process::child::ChildExt;
 use firn_testkit::process::{TestDir, child, this_build};
 use firn_testkit::wait::{TIMEOUT, until};
@@ -29,10 +30,13 @@ const PATIENT_SETTINGS: [(&str, &str); 2] = [
     ("FIRN_CLUSTER_ELECTION_TIMEOUT", "2s"),
     ("FIRN_CLUSTER_REQUEST_TIMEOUT", "30s"),
 ];
-/// The `firn` on the PATH. It gives client commands the test's server in place of the default one.
+/// The `firn` on the PATH. It gives client commands the test's server in place of the default one. Only
+/// servers get certificates, as when a service has them and the operator's terminal does not.
 const FIRN_SCRIPT: &str = r#"#!/bin/sh
 case "$*" in
-  serve*|config*|doctor*|backup*|restore*|*--server*|*--data-dir*) exec "$BINARY" "$@" ;;
+  serve*--peer-addr*) exec "$BINARY" "$@" $TLS_FLAGS $PEER_TLS_FLAGS ;;
+  serve*) exec "$BINARY" "$@" $TLS_FLAGS ;;
+  config*|doctor*|backup*|restore*|*--server*|*--data-dir*) exec "$BINARY" "$@" ;;
   *) exec "$BINARY" "$@" --server "$FIRN_SERVER" ;;
 esac
 "#;
@@ -53,6 +57,8 @@ pub(crate) struct Shell {
     jobs: BTreeMap<usize, Child>,
     exported: BTreeMap<String, String>,
     load: Option<Load>,
+    /// The certificate of the CA, if the servers use TLS.
+    ca: Option<Vec<u8>>,
 }
 
 /// The result of a command.
@@ -80,7 +86,34 @@ impl Shell {
             jobs: BTreeMap::new(),
             exported: BTreeMap::new(),
             load: None,
+            ca: None,
         }
+    }
+
+    /// Makes all servers use TLS, for clients and between nodes.
+    pub(super) fn use_tls(&mut self) {
+        let authority = authority(1);
+        let files = issue(
+            self.test_dir.dir.path(),
+            &authority,
+            &[&authority],
+            "127.0.0.1",
+        );
+        let flags = |side| format!("--{side}-cert node.crt --{side}-key node.key");
+        let server = format!("https://{}", self.with_own_ports(DEFAULT_HTTP));
+        for (name, value) in [
+            ("TLS_FLAGS", flags("tls")),
+            (
+                "PEER_TLS_FLAGS",
+                flags("peer") + " --peer-ca ca.crt --tls-ca ca.crt",
+            ),
+            ("FIRN_SERVER", server),
+            ("FIRN_CA", files.ca.display().to_string()),
+            ("CURL_CA_BUNDLE", files.ca.display().to_string()),
+        ] {
+            self.exported.insert(name.to_owned(), value);
+        }
+        self.ca = Some(fs::read(files.ca).unwrap());
     }
 
     /// Panics if the page has a load, and that has seen an error.
@@ -107,12 +140,21 @@ impl Shell {
                 }
                 "given: two shards" => {
                     // They replace the page's earlier servers and files.
+                    let has_tls = self.ca.is_some();
                     *self = Self::new(self.redis_cli);
+                    if has_tls {
+                        self.use_tls();
+                    }
                     for block in blocks(include_str!("two_shards.md")) {
                         self.run_block(&block);
                     }
                 }
-                "given: load" => self.load = Some(Load::start(self.with_own_ports(DEFAULT_HTTP))),
+                "given: load" => {
+                    self.load = Some(Load::start(
+                        self.with_own_ports(DEFAULT_HTTP),
+                        self.ca.clone(),
+                    ))
+                }
                 "eventually" => retry_time = TIMEOUT,
                 other => {
                     let command = other.strip_prefix("setup: ").expect("a known marker");
@@ -132,7 +174,12 @@ impl Shell {
     }
 
     fn run_step(&mut self, step: &Step, retry_time: Duration) {
-        let command = self.with_own_ports(&step.command);
+        let mut command = self.with_own_ports(&step.command);
+        if self.ca.is_some() {
+            command = command
+                .replace("http://", "https://")
+                .replace("--server 127.", "--server https://127.");
+        }
         let expected = step
             .output
             .as_ref()

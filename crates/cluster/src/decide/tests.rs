@@ -222,3 +222,21 @@ fn the_progress_of_the_last_removed_nodes_is_remembered() {
     let kept = decide(&state, &SETTINGS, &healthy()).state.members;
     assert!(kept.into_keys().eq([2, 3].into_iter().chain(84..100)));
 }
+
+#[test]
+fn only_force_replaces_a_member_that_cannot_be_asked() {
+    let answers = Answers::from([(2, Answer::Unknown)]);
+    for intent in [Intent::Unstated, Intent::Replace, Intent::Force] {
+        let is_forced = intent == Intent::Force;
+        let restore = record(intent, None, &[1, 2, 3]);
+        let outcome = restore.outcome(&answers, None);
+        let mut state = State::default();
+        state.note_restore(restore.clone(), &outcome);
+        assert!(state.refusal().is_none() && state.pending_replacement().is_some());
+        state.settle(restore.clone(), &outcome);
+        assert_eq!(state.refusal().is_none(), is_forced);
+        assert_eq!(state.take_over(restore, &answers).is_ok(), is_forced);
+        let recovery = record(intent, Some(5), &[1, 2, 3]);
+        assert_eq!(state.begin_recovery(recovery, &answers).is_ok(), is_forced);
+    }
+}

@@ -19,7 +19,6 @@ use firn_backup::shard_choice::{Choice, choose_restore};
 use firn_backup::shard_restore::OneShard;
 use firn_backup::{Error, HEAD_INTERVAL, Repository, Result, storage};
 use firn_cluster::Intent;
-use firn_cluster::replacement::Outcome;
 use firn_io::Env;
 use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
@@ -218,11 +217,8 @@ impl NewCluster {
             Intent::Unstated
         };
         for (dir, point) in restored.databases() {
-            let outcome = settle_restore(env, &[dir], config, intent);
-            let outcome = outcome.map_err(|error| Error::Usage(error.to_string()))?;
-            if let Some(warning) = outcome.as_ref().and_then(Outcome::warning) {
-                tracing::warn!("{warning}");
-            }
+            settle_restore(env, &[dir], config, intent)
+                .map_err(|error| Error::Usage(error.to_string()))?;
             for warning in point.warnings.iter().chain(&point.skipped) {
                 tracing::warn!("{warning}");
             }

@@ -123,5 +123,6 @@ fn update_lineage(cluster: &Cluster, core: &Core) -> std::result::Result<(), Str
     {
         facts::start_write(core, key, text);
     }
+    cluster.end_clone(core)?;
     cluster.update_predecessors(core)
 }

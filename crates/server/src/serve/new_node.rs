@@ -140,7 +140,7 @@ pub(super) async fn found_cluster(
     let engine = engine.clone();
     let member = member.clone();
     let found = move || {
-        stopped::settle_before_bootstrap(&env, &config)?;
+        stopped::settle_before_bootstrap(&env, &config, &engine)?;
         cluster::bootstrap(&env, &config.data_dir, config.cluster_id, &member, &engine)
     };
     Ok(tasks::spawn_blocking(found)

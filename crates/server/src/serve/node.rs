@@ -295,6 +295,19 @@ async fn finish_erasing(env: &Env, config: &Config) -> Result<(), ServeError> {
     erased.map_err(|detail| misconfigured("data_dir", detail))
 }
 
+/// Prepares a single server's database, if that is a checkpoint or a restore.
+pub(super) async fn settle_standalone(
+    env: &Env,
+    config: &Config,
+    db: &Db,
+) -> Result<(), ServeError> {
+    let env = env.clone();
+    let config = config.clone();
+    let db = db.clone();
+    let settling = tasks::spawn_blocking(move || stopped::settle_standalone(&env, &config, &db));
+    Ok(settling.await.map_err(io::Error::other)??)
+}
+
 /// Reads the node's state. A replacement that has not run yet asks its original again, unless it has just done so.
 async fn open_state(
     env: &Env,

@@ -40,8 +40,8 @@ use crate::serve::early_http::EarlyHttp;
 use crate::serve::error::{ServeError, misconfigured};
 use crate::serve::join;
 use crate::serve::node::{
-    certificates, check_standalone, engine_options, fit_to_machine, os_env, shard_data_warning,
-    start_node,
+    certificates, check_standalone, engine_options, fit_to_machine, os_env, settle_standalone,
+    shard_data_warning, start_node,
 };
 use crate::task_health::TaskHealth;
 use crate::tasks::{self, record_run};
@@ -269,6 +269,7 @@ async fn open_store(
         if let Some(detail) = shard_data_warning(&db, &config.data_dir)? {
             return Err(misconfigured("data_dir", detail));
         }
+        settle_standalone(&env, config, &db).await?;
         let core = Core::new(db, parts);
         configure(&core, config, configured_access);
         (core, None)

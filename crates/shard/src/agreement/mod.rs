@@ -3,12 +3,14 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `position` | tells a shard from a copy of it |
+//! | `leap` | finds a shard that was restored a second time |
 //! | `settings` | compares the settings of all nodes |
 //! | `format` | keeps the shards at one format version |
 //! | `clock` | compares the times of the shards |
 
 pub mod clock;
 pub(crate) mod format;
+pub(crate) mod leap;
 pub mod position;
 pub(crate) mod settings;
 

@@ -39,7 +39,7 @@ use crate::rpc::message::{Serve, call, kind};
 use crate::rpc::transport::ShardPeer;
 
 /// How long a starting node waits for the nodes of another shard.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node waits for an answer from the listed addresses of a shard.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// In how many rounds in a row an original must be missing, and the pause between them.
@@ -150,17 +150,21 @@ impl Agreement {
             .members
             .shard_peer_identity()
             .map(|identity| identity.shard);
-        let links = self.rpc.links.lock();
-        let others = links.iter().filter(|(shard, _)| Some(**shard) != own);
-        others.map(|(shard, link)| (*shard, link.seen.0)).collect()
+        let mut links = self.rpc.links.lock();
+        let others = links.iter_mut().filter(|(shard, _)| Some(**shard) != own);
+        others
+            .map(|(shard, link)| (*shard, link.sample().0))
+            .collect()
     }
 
     /// Restores what [`Agreement::seen_positions`] returned before a restart.
     pub fn restore_positions(&self, positions: &BTreeMap<ShardId, u64>) {
         for (&shard, &version) in positions {
             let version = SeqNo(version).min(SeqNo::MAX);
-            self.rpc
-                .link(shard, |link| link.seen = link.seen.max(version));
+            self.rpc.link(shard, |link| {
+                link.seen = link.seen.max(version);
+                link.sampled = version;
+            });
         }
     }
 
@@ -186,8 +190,11 @@ impl Agreement {
             pending.retain(|shard| !check.answered.contains(shard));
             let answers = join_all(pending.iter().map(|&shard| self.ask_about(own, shard))).await;
             for (&shard, answers) in pending.iter().zip(answers) {
-                for seen in answers {
+                let is_listed = answers.iter().any(|seen| !seen.has_left);
+                if is_listed && self.check_restore(own, shard).await? {
                     check.answered.insert(shard);
+                }
+                for seen in answers {
                     check.highest = check.highest.max((seen.version, shard));
                     if seen.has_left {
                         self.evidence.lock().has_left = true;

@@ -11,6 +11,7 @@ use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, Step};
 use firn_replica::tasks::join_all;
 use firn_replica::transport::BoxFuture;
+use firn_replica::version_gap::VersionGap;
 use firn_store::access::Caller;
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use tokio::time::sleep;
@@ -51,10 +52,11 @@ impl Survey {
         SeqNo(highest.0 + UNSURVEYED_VERSIONS).min(SeqNo::MAX)
     }
 
-    /// The highest version that any shard is known to have had.
-    fn highest_version(&self) -> SeqNo {
+    /// A version above all that a lost owner has given to its keys, even if no other shard has seen them.
+    fn above_lost_versions(&self, now_ms: u64) -> SeqNo {
         let seen = self.round.values().flat_map(|shard| shard.seen.values());
-        seen.copied().max().unwrap_or_default()
+        let highest = seen.copied().max().unwrap_or_default();
+        VersionGap::after(highest, now_ms).last_skipped
     }
 
     /// The version and the shard of the newest copy of the catalog.
@@ -289,7 +291,7 @@ impl Repairer {
                 namespace,
                 span,
                 epoch,
-                least_version: survey.highest_version(),
+                least_version: survey.above_lost_versions(self.store.clock().unix_ms()),
             },
             Action::Disown {
                 namespace, span, ..

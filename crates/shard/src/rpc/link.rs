@@ -29,6 +29,10 @@ pub struct Link {
     pub(crate) failures: usize,
     /// The highest version that the shard has reported.
     pub(crate) seen: SeqNo,
+    /// What `seen` was at the last [`Link::sample`].
+    pub(crate) sampled: SeqNo,
+    /// The last sample before `seen` grew faster than a shard writes.
+    pub(crate) before_leap: SeqNo,
     /// Whether the last request for its ranges was answered by a node that knew a leader.
     pub is_reachable: bool,
     /// The monotonic time since which no such request was.
@@ -43,4 +47,17 @@ pub struct Link {
     pub(crate) lacks_receipts_until: Duration,
     /// The last reading of its clocks.
     pub(crate) clocks: Option<ClockReading>,
+}
+
+impl Link {
+    /// Returns the highest version that the shard has reported, and notices a leap. Call it about once a second.
+    pub(crate) fn sample(&mut self) -> SeqNo {
+        /// Two restores that are a second apart differ by this many versions.
+        const MIN_LEAP: u64 = 4_000_000;
+        if self.seen.0 >= self.sampled.0 + MIN_LEAP {
+            self.before_leap = self.sampled;
+        }
+        self.sampled = self.seen;
+        self.seen
+    }
 }

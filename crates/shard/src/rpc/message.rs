@@ -92,6 +92,7 @@ pub mod kind {
     pub(crate) const BUILD: u8 = 157;
     /// Shows or changes the members of the receiving shard.
     pub const MEMBERS: u8 = 158;
+    pub(crate) const LEAP: u8 = 159;
 
     // Snapshots of paged ranges: 170 to 179.
     pub(crate) const EXPIRE: u8 = 170;

@@ -71,7 +71,7 @@ impl Rpc {
 
     /// A node that may be a copy sends and serves no call but those that find out.
     pub(super) fn check_standing_for(&self, kind: u8) -> Result<()> {
-        if matches!(kind, kind::SEEN | kind::ORIGINAL) {
+        if matches!(kind, kind::SEEN | kind::LEAP | kind::ORIGINAL) {
             return Ok(());
         }
         self.store

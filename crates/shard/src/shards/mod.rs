@@ -14,6 +14,7 @@ use crate::admin::status::{OwnsCall, StatusCall};
 use crate::agreement::Agreement;
 use crate::agreement::clock::ClockCall;
 use crate::agreement::format::{BuildCall, FormatCall};
+use crate::agreement::leap::LeapCall;
 use crate::agreement::position::{NodesCall, OriginalCall, SeenCall};
 use crate::agreement::settings::SettingsCall;
 use crate::balancer::Balancer;
@@ -139,6 +140,7 @@ impl Shards {
         rpc.register::<FormatCall>(&self.agreement);
         rpc.register::<NodesCall>(&self.agreement);
         rpc.register::<OriginalCall>(&self.agreement);
+        rpc.register::<LeapCall>(&self.agreement);
         rpc.register::<SeenCall>(&self.agreement);
         rpc.register::<SettingsCall>(&self.agreement);
         rpc.register::<ChunkCall>(&self.committer);

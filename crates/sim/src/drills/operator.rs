@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use firn_cluster::replacement::{Answer, Answers};
 use firn_cluster::{
     ClusterId, FIRST_NODE, Identity, Intent, NEVER, Reason, Replacement, Roster, Settings, State,
     Verdict,
@@ -484,14 +485,10 @@ impl Operator<'_> {
             },
             host,
         );
-        let answers = self.world.ask_original(host, &plan);
+        let answers = self.ask_by_command(host, &plan);
         let mut state = State::default();
         let outcome = plan.outcome(&answers, None);
-        state.settle(plan, &outcome);
-        if state.clone_of.is_some() {
-            // The command says so.
-            self.judge.successions.remove(&cluster);
-        }
+        state.note_restore(plan, &outcome);
         let mut dir = self.new_dir(
             host,
             Identity {
@@ -503,7 +500,22 @@ impl Operator<'_> {
         dir.data.log = backup.data.log;
         dir.store(state);
         self.install(host, dir, true);
+        let started = self.world.running.get(&host);
+        if started.is_some_and(|it| it.decision.state.clone_of.is_some()) {
+            // Its log says so.
+            self.judge.successions.remove(&cluster);
+        }
         Some(())
+    }
+
+    /// The answers that a command gets. Unlike a node, it may lack the certificates.
+    fn ask_by_command(&mut self, host: Host, plan: &Replacement) -> Answers {
+        if !self.rng.one_in(3) {
+            return self.world.ask_original(host, plan);
+        }
+        let members = plan.members_to_ask().iter();
+        let listening = members.filter(|old| self.world.call(host, host_of(&old.peer)).is_some());
+        listening.map(|old| (old.node, Answer::Unknown)).collect()
     }
 
     /// Restores on the retired host that a node still has in its `join`, perhaps behind a firewall at first.
@@ -544,11 +556,7 @@ impl Operator<'_> {
         );
         let cluster = ClusterId(self.rng.next_u64());
         self.mean(host, &plan, cluster)?;
-        let mut answers = self.world.ask_original(host, &plan);
-        if self.rng.one_in(3) {
-            // The command lacks the certificates. Only the first start has them.
-            answers.clear();
-        }
+        let answers = self.ask_by_command(host, &plan);
         if state.begin_recovery(plan, &answers).is_err() {
             self.record("refused recovery", host);
             return None;

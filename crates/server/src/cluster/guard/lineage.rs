@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use firn_backup::records;
 use firn_cluster::{ClusterId, Roster};
-use firn_replica::Replicator;
+use firn_replica::{Replicator, tasks};
 use firn_service::Core;
 
 use crate::cluster::{Cluster, facts};
@@ -48,6 +49,25 @@ impl Cluster {
         if all != stored {
             self.guard
                 .observe(&mut |state, _| state.predecessors.clone_from(&all));
+        }
+        Ok(())
+    }
+
+    /// Lets a restore that was a clone use the backups of its original, once it has replaced that. Blocks.
+    pub(crate) fn end_clone(&self, core: &Core) -> Result<(), String> {
+        let replacement = self.guard.read(|it| it.decision.state.replacement.clone());
+        // The recovery of a clone replaces only that clone.
+        if self.is_unready() || replacement.is_none_or(|it| it.position.is_some()) {
+            return Ok(());
+        }
+        let record = records::end_of_clone(&core.store().engine());
+        if let Some((key, value)) = record.map_err(|error| error.to_string())? {
+            let core = core.clone();
+            // The next call finds out whether this has succeeded.
+            tasks::spawn_blocking(move || {
+                core.store()
+                    .write_system_entry(records::NAMESPACE, (key, &value), false)
+            });
         }
         Ok(())
     }

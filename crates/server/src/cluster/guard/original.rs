@@ -3,6 +3,9 @@
 //! A question changes nothing there, and nodes of all releases answer it. It is a hello that names no node, which a
 //! node refuses with its own IDs, and a request for the node's status. Either identifies the node, so a caller that
 //! lacks the peer certificates or the join token may still get an answer.
+//!
+//! A member counts as lost if its addresses are closed or silent, or if another node says that it has them now. If a
+//! listener turns the caller away without saying who it is, the member is [unknown](Answer::Unknown).
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -17,10 +20,13 @@ use firn_peer::{NO_NODE, PeerOptions, Peers, Tls};
 use firn_replica::NodeId;
 use firn_replica::tasks::{self, join_all};
 use firn_replica::transport::{BoxFuture, Peer, Transport as _};
+use http::StatusCode;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
+use crate::cluster::headers::UNJOINED;
 use crate::cluster::http_client::{NodeClient, PROBE_TIMEOUT};
 use crate::config::Config;
 use crate::credentials;
@@ -28,6 +34,8 @@ use crate::task_health::Task;
 
 /// The pause between two rounds of notices.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a proxy may take to close a connection for which it has no server.
+const PROXY_DELAY: Duration = Duration::from_secs(1);
 /// The directory of a caller that no node accepts, and that therefore records no peer.
 const NO_DIR: &str = "/nonexistent";
 
@@ -36,26 +44,104 @@ fn caller(env: &Env, config: &Config, cluster: ClusterId) -> Result<Arc<Peers>, 
     let tls = config.peer_tls().map(|files| Tls::load(env, files));
     let options = PeerOptions {
         tls: tls.transpose().map_err(|error| error.to_string())?,
+        // A hello has no secret, and the original may run without TLS.
+        insecure: true,
+        // Each call has a shorter limit of its own, which tells silence from a failure.
+        connect_timeout: 2 * PROBE_TIMEOUT,
         ..PeerOptions::new(firn_peer::ClusterId(cluster.to_bytes()), FIRST_NODE, 1)
     };
     Peers::new(options, env, Path::new(NO_DIR), Handle::current())
         .map_err(|error| error.to_string())
 }
 
-/// How a hello that expects the node `id` fails at `address`.
+/// How a hello that expects the node `id` fails at `address`. `None` after silence.
 async fn refusal(caller: &Peers, id: NodeId, address: &str) -> Option<String> {
     let at = Peer {
         id,
         address: address.to_owned(),
     };
-    Some(caller.probe(&at).await.err()?.to_string())
+    let probed = timeout(PROBE_TIMEOUT, caller.probe(&at)).await.ok()?;
+    Some(probed.err()?.to_string())
 }
 
-/// The cluster of the node at a peer address. It refuses a `stranger` with "... this is node N of cluster ID".
-async fn cluster_at(stranger: &Peers, address: &str) -> Option<ClusterId> {
-    let text = refusal(stranger, NO_NODE, address).await?;
-    let (_, rest) = text.rsplit_once(" of cluster ")?;
+/// The cluster of a node that has refused a stranger with "... this is node N of cluster ID".
+fn cluster_in(refusal: &str) -> Option<ClusterId> {
+    let (_, rest) = refusal.rsplit_once(" of cluster ")?;
     ClusterId::parse(rest.split(|c: char| !c.is_ascii_hexdigit()).next()?)
+}
+
+/// What is at one address of an old member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occupant {
+    Nobody,
+    /// A node of the original.
+    Member,
+    /// A node of another cluster, or of none.
+    Other,
+    Unknown,
+}
+
+/// Why a call has failed. A node waits for its caller to speak, but a proxy without a server closes the connection.
+async fn after_failure(address: &str) -> Occupant {
+    let Ok(Ok(stream)) = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await else {
+        return Occupant::Nobody;
+    };
+    match timeout(PROXY_DELAY, stream.peek(&mut [0])).await {
+        Ok(_) => Occupant::Nobody,
+        Err(_) => Occupant::Unknown,
+    }
+}
+
+async fn at_peer_address(stranger: &Peers, cluster: ClusterId, address: &str) -> Occupant {
+    let Some(text) = refusal(stranger, NO_NODE, address).await else {
+        return Occupant::Nobody;
+    };
+    match cluster_in(&text) {
+        Some(found) if found == cluster => Occupant::Member,
+        Some(_) => Occupant::Other,
+        None if text.contains(UNJOINED) => Occupant::Other,
+        None => after_failure(address).await,
+    }
+}
+
+/// Also returns whether the occupant is known to be ready.
+async fn at_http_address(
+    client: &NodeClient,
+    cluster: ClusterId,
+    address: &str,
+) -> (Occupant, bool) {
+    let fetch = |path| {
+        timeout(
+            PROBE_TIMEOUT,
+            client.fetch(address, address, path, 2 * PROBE_TIMEOUT),
+        )
+    };
+    let (status, body) = match fetch("/v1/cluster").await {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(_)) => return (after_failure(address).await, false),
+        Err(_) => return (Occupant::Nobody, false),
+    };
+    if status.is_success() {
+        return match serde_json::from_slice::<ClusterReply>(&body) {
+            Ok(reply) if reply.cluster == cluster.to_string() => {
+                (Occupant::Member, reply.trouble.is_none())
+            }
+            _ => (Occupant::Other, false),
+        };
+    }
+    // This route needs no login.
+    let readiness = fetch("/readyz")
+        .await
+        .ok()
+        .and_then(Result::ok)
+        .map(|(status, _)| status);
+    let is_turned_away = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+        || readiness == Some(StatusCode::BAD_REQUEST);
+    let is_ready = readiness == Some(StatusCode::OK);
+    if is_turned_away && readiness != Some(StatusCode::SERVICE_UNAVAILABLE) {
+        return (Occupant::Unknown, is_ready);
+    }
+    (Occupant::Nobody, is_ready)
 }
 
 async fn ask_member(
@@ -64,25 +150,20 @@ async fn ask_member(
     cluster: ClusterId,
     old: &OldMember,
 ) -> Option<Answer> {
-    let status = client.get::<ClusterReply>(&old.http, "/v1/cluster", PROBE_TIMEOUT);
-    let (found, status) = tokio::join!(cluster_at(stranger, &old.peer), status);
-    let is_ready = match status {
-        Ok(status) if status.cluster == cluster.to_string() => status.trouble.is_none(),
-        _ if found != Some(cluster) => return None,
-        Ok(_) => false,
-        // This route needs no login.
-        Err(_) => {
-            let reply = client
-                .fetch(&*old.http, &old.http, "/readyz", PROBE_TIMEOUT)
-                .await;
-            reply.is_ok_and(|(status, _)| status.is_success())
-        }
-    };
-    Some(if is_ready {
-        Answer::Serving
-    } else {
-        Answer::Running
-    })
+    let (at_peer, (at_http, is_ready)) = tokio::join!(
+        at_peer_address(stranger, cluster, &old.peer),
+        at_http_address(client, cluster, &old.http)
+    );
+    let found = [at_peer, at_http];
+    if found.contains(&Occupant::Member) {
+        return Some(if is_ready {
+            Answer::Serving
+        } else {
+            Answer::Running
+        });
+    }
+    let is_unknown = found.contains(&Occupant::Unknown) && !found.contains(&Occupant::Other);
+    is_unknown.then_some(Answer::Unknown)
 }
 
 /// Asks the old members, with the certificates and the join token of `config`.
@@ -118,7 +199,8 @@ pub(crate) fn ask<'a>(
 
 /// Tells a node of `original` at `address` that it is replaced. Returns whether one may still appear there.
 async fn notify(stranger: &Peers, notifier: &Peers, original: ClusterId, address: &str) -> bool {
-    let found = cluster_at(stranger, address).await;
+    let text = refusal(stranger, NO_NODE, address).await;
+    let found = text.as_deref().and_then(cluster_in);
     if found == Some(original) {
         // The call is refused. That it arrives is all that counts.
         refusal(notifier, REPLACED_NODE, address).await;

@@ -214,6 +214,7 @@ pub fn clone(env: &Env, source: &Db, target: &Path, options: &Options) -> Result
     let build = || {
         source.checkpoint(&dir)?;
         let db = Db::open_with(env.clone(), &dir, briefly(options))?;
+        records::branch(&db, env).map_err(failed)?;
         let shard = ShardState::load(&db)?;
         if shard.is_some() {
             db.drop_namespace(rows::CATALOG_NAMESPACE)?;

@@ -10,5 +10,5 @@ pub use self::copy::{NodeCopy, clone};
 pub use self::dir::{NodeDir, reset_time, resume};
 pub use self::rejoin::{Kept, rejoin};
 pub(crate) use self::rejoin::{erase, finish_erasing};
-pub(crate) use self::replace::settle_before_bootstrap;
-pub use self::replace::{recover, settle_restore};
+pub use self::replace::{recover, settle_restore, take_over};
+pub(crate) use self::replace::{settle_before_bootstrap, settle_standalone};

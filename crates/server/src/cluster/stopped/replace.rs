@@ -1,20 +1,24 @@
 //! Makes a survivor or a restore the replacement of its cluster, by the rules of [`firn_cluster::replacement`].
 //!
+//! A restore that may have a living original is marked as a clone in its database, which keeps it away from that one's
+//! backups. The mark is lifted when it runs as the replacement.
+//!
 //! A crash during a recovery leaves a node that is fenced as `unfinished`, and is recovered again. A crash at the end
 //! of a restore leaves a directory without a record, which replaces nothing.
 
 use std::path::Path;
 
-use firn_backup::records;
+use firn_backup::records::{self, RecordStore as _};
 use firn_cluster::replacement::{Answers, Outcome};
 use firn_cluster::{ClusterId, Identity, Intent, NEVER, Replacement, Roster, StateFile};
 use firn_engine::{Db, Options};
 use firn_io::Env;
 use firn_replica::adopt::{self, Recovered};
 use firn_replica::{Error, Result};
+use firn_service::data_time;
 
 use crate::cluster::guard::{lineage, original};
-use crate::cluster::stopped::copy::{briefly, failed};
+use crate::cluster::stopped::copy::{NodeCopy, briefly, failed};
 use crate::cluster::stopped::dir::{NodeDir, lock, open_to_leave, store};
 use crate::config::{Config, Machine};
 use crate::offline::core_of;
@@ -42,7 +46,7 @@ fn ask(env: &Env, config: &Config, replacement: &Replacement) -> Result<Answers>
 ///
 /// # Errors
 /// The directory is not a node, is in use, or cannot be read or written. It is a standby that cannot take over. The old
-/// cluster has a quorum.
+/// cluster has a quorum, or could not be asked.
 pub fn recover(
     env: &Env,
     dir: &Path,
@@ -103,8 +107,8 @@ fn plan_restore(env: &Env, dir: &Path, intent: Intent) -> Result<Option<Replacem
     Ok(replacement)
 }
 
-/// Makes the directories of one restored store a clone or a replacement. Returns `None` if its original was no cluster.
-/// If one shard becomes a clone, all do. If one is refused, all are fenced.
+/// Records the intent in the directories of one restored store, and returns what they would become if they started now.
+/// Returns `None` if the original was no cluster. If one shard is refused, all are fenced.
 ///
 /// # Errors
 /// A directory cannot be read or written.
@@ -122,53 +126,150 @@ pub fn settle_restore(
                 outcomes.push(replacement.outcome(&ask(env, config, &replacement)?, None));
                 plans.push((dir, replacement));
             }
-            None if intent == Intent::Clone => mark_as_clone(env, dir)?,
+            None if intent == Intent::Clone => with_database(env, dir, &mark_as_clone)?,
             None => {}
         }
     }
     let Some(outcome) = Outcome::of_store(outcomes) else {
         return Ok(None);
     };
-    for (dir, replacement) in plans {
-        settle(env, dir, &replacement, &outcome)?;
+    for (dir, replacement) in &plans {
+        if matches!(outcome, Outcome::Clone(_) | Outcome::Undecided(_)) {
+            with_database(env, dir, &mark_as_clone)?;
+        }
+        let mut file = StateFile::open(&env.fs, dir, None).map_err(failed)?;
+        let mut state = file.state().clone();
+        let others = plans.iter().filter(|(other, _)| other != dir);
+        state.siblings = others.map(|(_, sibling)| sibling.clone()).collect();
+        state.note_restore(replacement.clone(), &outcome);
+        store(&mut file, &state)?;
     }
     Ok(Some(outcome))
 }
 
-/// Asks the original of a restored database again, with the node's credentials, just before it becomes a node. After
-/// that, only Raft may write to it, and it can no longer become a clone.
-pub(crate) fn settle_before_bootstrap(env: &Env, config: &Config) -> Result<()> {
+/// Decides what a standalone database is, just before it becomes a node. After that, only Raft may write to it.
+pub(crate) fn settle_before_bootstrap(env: &Env, config: &Config, options: &Options) -> Result<()> {
     let dir = &config.data_dir;
-    let NodeDir { identity, file } = NodeDir::read(env, dir).map_err(failed)?;
-    let Some(replacement) = file
-        .state()
-        .pending_replacement()
-        .filter(|_| identity.is_none())
-    else {
+    if !adopt::is_adoptable(env, dir)? || firn_engine::directory::is_node(&*env.fs, dir)? {
+        return Ok(());
+    }
+    let db = Db::open_with(env.clone(), dir, options.clone())?;
+    branch_checkpoint(env, dir, &db)?;
+    settle(env, config, &db)?;
+    Ok(db.close()?)
+}
+
+/// Decides what the database of a single server is, before it takes writes. That server fences nobody, so the original
+/// of a restore matters only to its backups.
+pub(crate) fn settle_standalone(env: &Env, config: &Config, db: &Db) -> Result<()> {
+    branch_checkpoint(env, &config.data_dir, db)?;
+    if config.backup.to.is_some() && records::end_of_clone(db).map_err(failed)?.is_some() {
+        settle(env, config, db)?;
+    }
+    Ok(())
+}
+
+/// To serve a checkpoint is to restore it: its store may have gone on since.
+fn branch_checkpoint(env: &Env, dir: &Path, db: &Db) -> Result<()> {
+    if data_time::read(&*env.fs, db, dir).is_some() {
+        records::branch(db, env).map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Asks the original of a restored database with the server's credentials. One living shard decides for all.
+fn settle(env: &Env, config: &Config, db: &Db) -> Result<()> {
+    let mut file = StateFile::open(&env.fs, &config.data_dir, None).map_err(failed)?;
+    let mut state = file.state().clone();
+    let Some(replacement) = state.pending_replacement().cloned() else {
         return Ok(());
     };
-    let outcome = replacement.outcome(&ask(env, config, replacement)?, config.cluster_id);
+    let mut outcomes =
+        vec![replacement.outcome(&ask(env, config, &replacement)?, config.cluster_id)];
+    for sibling in &state.siblings {
+        outcomes.push(sibling.outcome(&ask(env, config, sibling)?, None));
+    }
+    let outcome = Outcome::of_store(outcomes).unwrap_or(Outcome::Replace);
     if let Some(warning) = outcome.warning() {
         tracing::warn!("{warning}");
     }
-    settle(env, dir, replacement, &outcome)
-}
-
-fn settle(env: &Env, dir: &Path, replacement: &Replacement, outcome: &Outcome) -> Result<()> {
-    if matches!(outcome, Outcome::Clone(_)) {
-        mark_as_clone(env, dir)?;
+    match outcome {
+        Outcome::Clone(_) => mark_as_clone(db)?,
+        Outcome::Replace | Outcome::Unclear(_) => unmark_clone(db)?,
+        // A single server has no fence, and asks again at its next start.
+        Outcome::Refuse(_) | Outcome::Undecided(_) if config.peer_addr.is_none() => return Ok(()),
+        Outcome::Refuse(_) | Outcome::Undecided(_) => {}
     }
-    let mut file = StateFile::open(&env.fs, dir, None).map_err(failed)?;
-    file.update(&mut |state| state.settle(replacement.clone(), outcome))
-        .map_err(failed)
+    state.settle(replacement, &outcome);
+    store(&mut file, &state)
 }
 
-fn mark_as_clone(env: &Env, dir: &Path) -> Result<()> {
-    let db = Db::open_with(
-        env.clone(),
-        dir,
-        briefly(&Machine::detect().engine_options()),
-    )?;
-    records::mark_as_clone(&db).map_err(failed)?;
+/// Makes a restored clone the replacement of its original, and returns that. `dir` is the directory that was restored,
+/// which may have become a node since.
+///
+/// # Errors
+/// The directory is no such clone, is in use, or cannot be read or written. The original has a quorum, or could not be
+/// asked.
+pub fn take_over(env: &Env, dir: &Path, config: &Config, intent: Intent) -> Result<ClusterId> {
+    let not_restored = || {
+        Error::InvalidArgument(format!(
+            "{} is not a clone that was restored from the backups of a cluster: name the directory of the restore, \
+             not that of a node which has joined it",
+            dir.display()
+        ))
+    };
+    let mut file = NodeDir::read(env, dir).map_err(failed)?.file;
+    let mut state = file.state().clone();
+    let pending = state
+        .pending_replacement()
+        .filter(|it| it.position.is_none());
+    let original = state.clone_of.or(pending.map(|it| it.cluster));
+    let cluster = original.ok_or_else(not_restored)?;
+    let options = Options {
+        read_only: true,
+        ..Machine::detect().engine_options()
+    };
+    let copy = NodeCopy::of(env, dir, &options)?;
+    let path = copy.as_ref().map_or(dir.to_owned(), NodeCopy::path);
+    let db = Db::open_with(env.clone(), path, options)?;
+    records::restored_from(&db)
+        .map_err(failed)?
+        .ok_or_else(not_restored)?;
+    let replacement = Replacement {
+        cluster,
+        position: None,
+        members: lineage::roster_of(&core_of(&db), cluster).map_err(failed)?,
+        intent,
+        is_confirmed: false,
+    };
+    db.close()?;
+    drop(db);
+    let _lock = lock(env, dir)?;
+    let answers = ask(env, config, &replacement)?;
+    state
+        .take_over(replacement, &answers)
+        .map_err(Error::InvalidArgument)?;
+    store(&mut file, &state)?;
+    Ok(cluster)
+}
+
+fn with_database(env: &Env, dir: &Path, change: &dyn Fn(&Db) -> Result<()>) -> Result<()> {
+    let options = briefly(&Machine::detect().engine_options());
+    let db = Db::open_with(env.clone(), dir, options)?;
+    change(&db)?;
     Ok(db.close()?)
+}
+
+fn mark_as_clone(db: &Db) -> Result<()> {
+    if records::end_of_clone(db).map_err(failed)?.is_none() {
+        records::mark_as_clone(db).map_err(failed)?;
+    }
+    Ok(())
+}
+
+fn unmark_clone(db: &Db) -> Result<()> {
+    if let Some((key, value)) = records::end_of_clone(db).map_err(failed)? {
+        db.write_record(key, &value, false).map_err(failed)?;
+    }
+    Ok(())
 }

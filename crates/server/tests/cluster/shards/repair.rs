@@ -106,6 +106,19 @@ async fn a_recovered_shard_serves_nothing_until_its_lost_moves_are_repaired() {
     store.move_range("default", "c", "d", 1).await;
     store.put((0, 0), "n", "new").await;
     let lost_version = store.put((0, 0), "x", "lost").await;
+    let range = store
+        .send(
+            (0, 0),
+            "GET",
+            "/v1/range?start=x&end=xx&snapshot=true",
+            &[],
+            b"",
+        )
+        .await;
+    let lost_watch = format!(
+        "/v1/watch?token={}",
+        range.json()["watch_token"].as_str().unwrap()
+    );
     store.stop_shard(1).await;
     step(&store, 0, prepare(1), &["a"]).await;
     recover(&mut store, 1).await;
@@ -163,6 +176,8 @@ async fn a_recovered_shard_serves_nothing_until_its_lost_moves_are_repaired() {
     }
     assert_eq!(resp.line("HGET yh f").await, bulk(&field));
     assert!(store.put((0, 0), "x", "again").await > lost_version);
+    let resumed = store.send((0, 0), "GET", &lost_watch, &[], b"").await;
+    assert!(resumed.text().contains("version_too_old"), "{resumed:?}");
     assert_eq!(
         service
             .shards()
@@ -286,7 +301,14 @@ async fn a_lost_shard_is_given_up_and_cannot_interfere_when_it_returns() {
             .unwrap_err();
         assert!(refused.detail.contains(text), "{refused}");
     }
+    // Shard 0 sees none of these versions.
+    store.filter_calls(|_, _, _| Fate::Refuse);
+    let mut lost_version = 0;
+    for _ in 0..100 {
+        lost_version = store.put((1, 0), "x", "lost").await;
+    }
     store.stop_shard(1).await;
+    store.heal();
     let piece = Piece {
         id: 7,
         namespace: store.core((0, 0)).store().engine().default_namespace().id(),
@@ -322,7 +344,7 @@ async fn a_lost_shard_is_given_up_and_cannot_interfere_when_it_returns() {
     assert_lists(&removed.repairs, &changes);
     assert_eq!(removed.problems, [""; 0]);
     assert_eq!(store.get((0, 0), "n").await.unwrap(), "by a step");
-    store.put((0, 0), "x", "new").await;
+    assert!(store.put((0, 0), "x", "new").await > lost_version);
     let admin = &service.shards().admin;
     admin.disable_shards(service.caller()).await.unwrap();
 
