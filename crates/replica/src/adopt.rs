@@ -496,6 +496,39 @@ mod tests {
     }
 
     #[test]
+    fn a_recovery_can_be_repeated_after_power_loss_at_every_step() {
+        let disk = MemFs::new();
+        let root = Path::new(ROOT);
+        fill(&disk);
+        adopt(&env(Arc::new(disk.clone())), root, 1, member(), &options()).unwrap();
+        check_node(&disk);
+        let images = Arc::new(Mutex::new(Vec::new()));
+        let fault = FaultFs::new(Arc::new(disk.clone()), 1);
+        let seen = Arc::clone(&images);
+        fault.set_hook(Box::new(move |_, _| {
+            let mut seen = seen.lock();
+            let seed = seen.len() as u64;
+            seen.push(disk.crash(seed, CrashMode::Torn));
+            Verdict::Proceed
+        }));
+        let faulty = env(Arc::new(fault));
+        recover(&faulty, &faulty, root, 1, &options()).unwrap();
+        let images = std::mem::take(&mut *images.lock());
+        assert!(images.len() > 20, "{}", images.len());
+        for image in images {
+            let env = env(Arc::new(image));
+            recover(&env, &env, root, 1, &options()).unwrap();
+            let (machine, log) = open_stopped(&env, &env, root, 1, &options()).unwrap();
+            check(&machine.db());
+            let gap = VersionGap::after(SeqNo(2), env.clock.unix_ms());
+            assert!(machine.db().last_seqno() >= gap.last_skipped);
+            assert_eq!(log.bounds(), (machine.applied(), machine.applied()));
+            machine.close(Duration::MAX).unwrap();
+            log.close().unwrap();
+        }
+    }
+
+    #[test]
     fn a_recovered_node_is_the_only_member() {
         let disk = MemFs::new();
         let env = env(Arc::new(disk.clone()));
