@@ -467,6 +467,7 @@ impl Db {
             }
             core.uncount_memtables(tree.set_dropped());
             core.overview.forget(&tree);
+            core.forget_collection_debt(&tree);
             let mut trees = (**core.trees.load()).clone();
             trees.remove(tree.id);
             core.trees.store(Arc::new(trees));

@@ -91,7 +91,8 @@
 // `state_machine::deadlines`, `state_machine::state`, `core`,
 // `read::value`, `read`, `read::multi_get`, `read::unchanged`, `read::watch`,
 // `compaction::reclaim`, `compaction::bisect`, `compaction::survey`, `compaction::output`, `compaction::flush`,
-// `compaction::warm`, `compaction::merge`, `compaction::parts`, `compaction::split`, `state_machine::flush`,
+// `compaction::warm`, `compaction::relocate`, `compaction::merge`, `compaction::parts`, `compaction::split`,
+// `state_machine::flush`,
 // `state_machine::wal_check`, `compaction::run`, `compaction::scheduler`, `commit`, `integrity::verify`,
 // `integrity::peer_repair`, `integrity::checkpoint`, `state_machine::apply`, `integrity::repair`,
 // `integrity::inspect`, `integrity::recovery`, `db`, `transaction`.

@@ -101,8 +101,9 @@ pub struct Options {
     pub bottom_compression: Option<Compression>,
     /// Values of at least this many bytes go to blob files. Default: 4 KiB.
     pub min_blob_bytes: usize,
-    /// Fraction of a blob file that must be garbage before its live values are relocated. While a namespace
-    /// gets few writes, the square of this fraction suffices. Default: 0.5.
+    /// Fraction of a blob file that is garbage when its live values are relocated. Under a stream of writes this is a
+    /// target: the worst files are collected at the pace of the flushes, and none below the square of this fraction.
+    /// While a namespace gets few writes, all files above the square are collected. Default: 0.5.
     pub blob_garbage_ratio: f64,
     /// Target size of an SSTable. Default (`None`): [`Self::memtable_bytes`], at least 2 MiB. If neither is set,
     /// at most 64 MiB.

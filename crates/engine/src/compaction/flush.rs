@@ -149,6 +149,8 @@ pub(crate) fn write(core: &Arc<Core>, tree: &Tree, immutable: &Immutable) -> Res
         }
     }
     let written = outputs.finish()?;
+    let blob_bytes: u64 = written.blobs.iter().map(|blob| blob.file_bytes).sum();
+    core.add_collection_debt(tree, written.bytes - blob_bytes, blob_bytes);
     core.observer
         .counters
         .blob_bytes_written

@@ -1,18 +1,20 @@
 //! Merges one key range of a compaction's inputs into new files, and drops obsolete entries.
 //!
 //! The merge also garbage-collects blob files. A value that no SSTable references is garbage. If an input points into
-//! a blob file whose garbage exceeds the limit, the value is copied to a new blob file.
+//! a blob file that the picker has chosen, the value is copied to a new blob file (see `relocate`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::base::error::Result;
-use crate::base::key::{FileId, Kind, SeqNo, Trailer};
+use crate::base::key::{Kind, SeqNo, Trailer};
 use crate::base::options::LEVELS;
 use crate::base::planted::{self, Bug};
 use crate::compaction::drop::{Decision, DropFilter, DropReason, surviving_range_tombstones};
 use crate::compaction::output::{OutputOptions, Outputs, Written, bad_value};
 use crate::compaction::pick::Plan;
+use crate::compaction::pick::garbage::Moves;
+use crate::compaction::relocate::Relocator;
 use crate::core::Core;
 use crate::read::{Run, RunFiles, Source};
 use crate::table::blob::BlobPointer;
@@ -33,10 +35,8 @@ pub(super) struct Compaction {
     pub(super) tree: Arc<Tree>,
     pub(super) plan: Plan<TableSlot>,
     pub(super) levels: Arc<Levels>,
-    /// Live values are moved out of blob files with a larger share of garbage. The plan was made with this limit.
-    pub(super) blob_garbage_ratio: f64,
-    /// The files that the plan avoids. No value is moved out of the blob files among them.
-    pub(super) set_aside: Vec<FileId>,
+    /// The blob files that live values are moved out of.
+    pub(super) moves: Moves,
 }
 
 /// The keys that one merge covers, and what it may use.
@@ -94,7 +94,7 @@ pub(super) fn merge(core: &Arc<Core>, job: &Compaction, part: &Part<'_>) -> Resu
     let mut outputs = Outputs::of(core, options, surviving)?;
     outputs.sync_in_slices(&core.pacer);
     let mut grandparents = Grandparents::new(plan, part.start, core.settings.sstable_bytes);
-    let collected = blobs_to_collect(job);
+    let mut relocator = Relocator::new(core, &job.tree, &job.levels, &job.moves);
     let mut merged = Merged::default();
     let mut since_check = 0u32;
 
@@ -123,12 +123,8 @@ pub(super) fn merge(core: &Arc<Core>, job: &Compaction, part: &Part<'_>) -> Resu
                 }
                 if kind.is_blob() {
                     let (expiry, pointer) = pointer_of(core, trailer, value)?;
-                    if collected.contains(&pointer.file) {
-                        let moved = move_blob(core, &job.levels, key, &pointer, &mut outputs)?;
-                        outputs.add_pointer(key, trailer, expiry, &moved)?;
-                    } else {
-                        outputs.add_pointer(key, trailer, expiry, &pointer)?;
-                    }
+                    let pointer = relocator.relocate(key, pointer, &mut outputs)?;
+                    outputs.add_pointer(key, trailer, expiry, &pointer)?;
                 } else {
                     outputs.add(key, trailer, value)?;
                 }
@@ -213,34 +209,6 @@ pub(crate) fn pointer_of<'v>(
     let pointer =
         BlobPointer::decode(encoded).ok_or_else(|| bad_value(core, "an invalid blob pointer"))?;
     Ok((expiry, pointer))
-}
-
-/// Copies a live value out of a blob file that is to be collected.
-fn move_blob(
-    core: &Arc<Core>,
-    levels: &Levels,
-    key: &[u8],
-    pointer: &BlobPointer,
-    outputs: &mut Outputs<'_>,
-) -> Result<BlobPointer> {
-    let value = core.with_blob(levels, pointer, |blob| blob.read(pointer, key))?;
-    core.observer
-        .counters
-        .blob_bytes_relocated
-        .add(value.len() as u64);
-    outputs.write_blob(key, &value)
-}
-
-/// The blob files whose garbage is over the limit.
-fn blobs_to_collect(job: &Compaction) -> Vec<FileId> {
-    let ratio = job.blob_garbage_ratio;
-    let over_limit = job
-        .levels
-        .blobs()
-        .iter()
-        .filter(|blob| blob.garbage_ratio() > ratio);
-    let ids = over_limit.map(|blob| blob.file.meta.id);
-    ids.filter(|id| !job.set_aside.contains(id)).collect()
 }
 
 /// Whether older data of a key can exist below the output level.

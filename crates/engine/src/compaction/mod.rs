@@ -12,6 +12,7 @@ pub mod pacing;
 pub(crate) mod parts;
 pub mod pick;
 pub mod reclaim;
+mod relocate;
 pub mod run;
 pub mod scheduler;
 pub(crate) mod set_aside;

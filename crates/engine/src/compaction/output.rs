@@ -20,7 +20,7 @@ use crate::base::key::{FileId, Kind, NamespaceId, Trailer};
 use crate::base::options::Compression;
 use crate::compaction::pacing::Pacer;
 use crate::core::{Core, remove_quietly};
-use crate::table::blob::{BlobPointer, BlobWriter};
+use crate::table::blob::{BlobFile, BlobPointer, BlobRecord, BlobWriter};
 use crate::table::range_del::RangeTombstones;
 use crate::table::sstable::training::Training;
 use crate::table::sstable::{TableFormat, TableOptions, TableSummary, TableWriter};
@@ -283,6 +283,31 @@ impl<'a> Outputs<'a> {
 
     /// Puts a value into the blob file.
     pub fn write_blob(&mut self, key: &[u8], value: &[u8]) -> Result<BlobPointer> {
+        self.append_blob(value.len() as u64, |writer| writer.add(key, value))
+    }
+
+    /// Puts a record of `source` into the blob file. It is compressed again only if it has another compression.
+    pub(crate) fn copy_blob(
+        &mut self,
+        source: &BlobFile,
+        record: &BlobRecord<'_>,
+    ) -> Result<BlobPointer> {
+        if record.compression == self.options.table.compression as u8 {
+            self.append_blob(u64::from(record.value_len), |writer| {
+                writer.add_record(record)
+            })
+        } else if record.compression == Compression::None as u8 {
+            self.write_blob(record.key, record.stored)
+        } else {
+            self.write_blob(record.key, &source.value(record)?)
+        }
+    }
+
+    fn append_blob(
+        &mut self,
+        value_bytes: u64,
+        append: impl FnOnce(&mut BlobWriter) -> Result<BlobPointer>,
+    ) -> Result<BlobPointer> {
         let full_bytes = self.options.table_bytes.saturating_mul(BLOB_TABLES);
         let is_full = |blob: &OpenBlob| blob.value_bytes >= full_bytes.max(MIN_FULL_BLOB_BYTES);
         if self.blob.as_ref().is_some_and(is_full) {
@@ -295,9 +320,9 @@ impl<'a> Outputs<'a> {
         let Some(blob) = &mut self.blob else {
             return Err(crate::core::closing());
         };
-        self.written.blob_value_bytes += value.len() as u64;
-        blob.value_bytes += value.len() as u64;
-        let pointer = blob.writer.add(key, value)?;
+        self.written.blob_value_bytes += value_bytes;
+        blob.value_bytes += value_bytes;
+        let pointer = append(&mut blob.writer)?;
         blob.progress
             .sync_slice(self.context.env, self.pacer, blob.value_bytes)?;
         Ok(pointer)

@@ -22,6 +22,8 @@
 //!    writer that may wait reserves its turn with [`Pacer::delay_for`]. One that may not asks `Pacer::try_admit`.
 //! 6. On a slow disk, compactions sync their output in slices (`Pacer::sync_slice_bytes`), so that the syncs of the WAL
 //!    and of flushes do not queue behind whole files.
+//! 7. The debt of blob garbage collection has a knee too. Above it, the limit falls from the incoming rate as the debt
+//!    grows. That debt is paid continuously, so the limit settles without an integral term.
 //!
 //! The rate never falls below 1/64 of a memtable per second, so the pacer slows writers but never stops them. The
 //! commit path stops them when memtable memory runs out. Without pressure the cost to a writer is one relaxed load.
@@ -53,6 +55,14 @@ const MIN_DEBT_KNEE: f64 = (1u64 << 30) as f64;
 const WAITING_KNEE: f64 = 1.5;
 /// Maximum bytes of immutable and active memtables, in memtable sizes.
 const WAITING_LIMIT: f64 = 3.0;
+/// Collection debt at which throttling begins, in memtable sizes.
+const COLLECTION_KNEE: f64 = 4.0;
+/// Collection debt from which background work counts as behind, in memtable sizes.
+const COLLECTION_BEHIND: f64 = 2.0;
+/// Each further debt of this many memtable sizes divides the rate by `e`.
+const COLLECTION_SCALE: f64 = 8.0;
+/// The most collection debt that counts, in memtable sizes.
+pub(crate) const MAX_COLLECTION_DEBT: f64 = COLLECTION_KNEE + 3.0 * COLLECTION_SCALE;
 /// Proportional gain: when pressure rises by 1, the rate is divided by `exp(PROPORTIONAL)`.
 const PROPORTIONAL: f64 = 3.0;
 /// Integral gain: while pressure is 1 above the set point, the rate is divided by `exp(INTEGRAL)` each second.
@@ -165,6 +175,10 @@ struct State {
     /// A decaying maximum of the incoming write rate, so that idle periods do not lower it.
     incoming: Option<f64>,
     flushing: Throughput,
+    /// The collection debt above its knee, in memtable sizes.
+    collection_excess: f64,
+    /// The incoming rate when the collection debt passed its knee.
+    rate_at_collection_knee: Option<f64>,
     /// Monotonic times of the last memtable rotation and of the start of the current flush.
     last_rotation: Duration,
     flush_began: Duration,
@@ -316,15 +330,29 @@ impl Pacer {
         state.load = load;
         state.pressure = pressure;
         state.updated = now;
-        let limit = match (by_pressure, by_flushes) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        };
+        let limits = [by_pressure, by_flushes, self.collection_limit(&state)];
+        let limit = limits.into_iter().flatten().reduce(f64::min);
         // At least 1: 0 means no limit.
         self.rate.store(
             limit.map_or(0, |rate| rate.max(1.0) as u64),
             Ordering::Relaxed,
         );
+    }
+
+    /// Records the collection debt for the next update. Returns whether it slows writers, or soon will.
+    pub(crate) fn note_collection_debt(&self, bytes: u64) -> bool {
+        let mut state = self.state.lock();
+        let debt = (bytes as f64 / self.memtable_bytes).min(MAX_COLLECTION_DEBT);
+        state.collection_excess = debt - COLLECTION_KNEE;
+        let rate = state.rate_at_collection_knee.or(state.incoming);
+        state.rate_at_collection_knee = rate.filter(|_| debt > COLLECTION_KNEE);
+        debt > COLLECTION_BEHIND
+    }
+
+    /// The rate limit while the collection of blob garbage is behind.
+    fn collection_limit(&self, state: &State) -> Option<f64> {
+        let share = (-state.collection_excess / COLLECTION_SCALE).exp();
+        Some((state.rate_at_collection_knee? * share).max(self.memtable_bytes / 64.0))
     }
 
     /// Counts the L0 files added and removed since the last update, while compaction has work.
@@ -483,6 +511,27 @@ mod tests {
             pacer.update(Load::default());
             clock.advance(Duration::from_millis(250));
         }
+    }
+
+    #[test]
+    fn collection_debt_slows_writers_gradually_and_only_while_it_lasts() {
+        let (clock, pacer) = pacer();
+        fill(&clock, &pacer);
+        let rate_at = |memtables: u64| {
+            clock.advance(Duration::from_secs(1));
+            pacer.note_collection_debt(memtables * MEMTABLE);
+            pacer.update(Load::default());
+            pacer.rate()
+        };
+        assert_eq!(rate_at(4), 0);
+        let mut last = 2 * MEMTABLE;
+        for memtables in 5..=28 {
+            let rate = rate_at(memtables);
+            assert!((last * 8 / 10..last).contains(&rate), "{rate} after {last}");
+            last = rate;
+        }
+        assert_eq!(rate_at(1_000), last);
+        assert_eq!(rate_at(4), 0);
     }
 
     #[test]

@@ -26,7 +26,7 @@
 //! 4. *Expiry.* An SSTable is rewritten in place if half of it has expired, or if its expired entries slow down scans.
 //!    L0 is treated as a single unit.
 //! 5. *Blob garbage.* An SSTable that references a blob file with too much garbage is rewritten in place, which
-//!    relocates the live values.
+//!    relocates a bounded amount of live values. With much debt, this competes with the sizes (see `garbage`).
 //! 6. *Hidden bytes.* Files whose entries overwrite or delete much older data are compacted downwards (see `hidden`).
 //! 7. *Old versions.* A file with many versions that were kept for a snapshot is rewritten in place after its end.
 //! 8. *Form.* Tiny neighbours are merged, and a file of the last level gets the configured compression (see `rewrite`).
@@ -93,12 +93,14 @@
 //! Marks and plans exist only in memory, so a crash does not affect them.
 
 mod damage;
+pub(crate) mod garbage;
 mod hidden;
 mod obsolete;
 mod rewrite;
 
 use std::sync::Arc;
 
+use self::garbage::Victims;
 pub use self::obsolete::later;
 pub(crate) use self::rewrite::is_tiny;
 use crate::base::key::{FileId, SeqNo};
@@ -132,7 +134,7 @@ const JOB_BYTES: u64 = 1 << 20;
 const DROP_SCORE: f64 = 1000.0;
 /// Score of rewriting a file with expired entries.
 const EXPIRED_SCORE: f64 = 0.3;
-/// Score of blob garbage collection.
+/// Lowest score of blob garbage collection.
 const BLOB_SCORE: f64 = 0.25;
 /// Score of compacting files that hide much older data.
 const HIDDEN_SCORE: f64 = 0.2;
@@ -276,7 +278,8 @@ pub fn pick<T, B>(
     options: &PickOptions,
     oldest_snapshot: SeqNo,
 ) -> Option<Plan<T>> {
-    pick_with(version, options, oldest_snapshot, false, &[])
+    let victims = Victims::all(version, options.blob_garbage_ratio);
+    pick_with(version, options, oldest_snapshot, false, &[], &victims)
 }
 
 /// Like [`pick`]. If `rewrites_last` is set, no file enters the last level by a move. No plan reads the files in
@@ -287,22 +290,30 @@ pub(crate) fn pick_with<T, B>(
     oldest_snapshot: SeqNo,
     rewrites_last: bool,
     set_aside: &[FileId],
+    victims: &Victims,
 ) -> Option<Plan<T>> {
     let picker = Picker {
         rewrites_last,
         ..Picker::new(version, options, oldest_snapshot).avoiding(set_aside)
     };
-    let plan = most_urgent(&picker)?;
+    let plan = most_urgent(&picker, victims)?;
     (!picker.writes_into_gap(&plan)).then_some(plan)
 }
 
-fn most_urgent<T, B>(picker: &Picker<'_, T, B>) -> Option<Plan<T>> {
+fn most_urgent<T, B>(picker: &Picker<'_, T, B>, victims: &Victims) -> Option<Plan<T>> {
     if let Some(plan) = picker.plan_drop().or_else(|| picker.plan_damaged_l0()) {
         return Some(plan);
     }
+    let collection_above = |score: f64, reserved_level| {
+        victims.score.filter(|&own| own > score)?;
+        picker.plan_collection(victims, reserved_level)
+    };
     // The base level, while a due L0 compaction waits for it. No other compaction may start from that level.
     let mut reserved_level = None;
     for (level, score) in picker.due() {
+        if let Some(plan) = collection_above(score, reserved_level) {
+            return Some(plan);
+        }
         let plan = match level {
             0 if picker.waits_for_flush(score) => None,
             0 => picker.plan_l0(Reason::L0, score),
@@ -318,11 +329,11 @@ fn most_urgent<T, B>(picker: &Picker<'_, T, B>) -> Option<Plan<T>> {
             reserved_level = Some(picker.base);
         }
     }
-    picker
-        .plan_tombstones(reserved_level)
+    collection_above(TOMBSTONE_SCORE, reserved_level)
+        .or_else(|| picker.plan_tombstones(reserved_level))
         .or_else(|| picker.plan_reads(reserved_level))
         .or_else(|| picker.plan_expired(reserved_level))
-        .or_else(|| picker.plan_blob_garbage(reserved_level))
+        .or_else(|| picker.plan_collection(victims, reserved_level))
         .or_else(|| picker.plan_hidden(reserved_level))
         .or_else(|| picker.plan_old_versions(reserved_level))
         .or_else(|| picker.plan_tiny_files())
@@ -528,8 +539,7 @@ struct Picker<'a, T, B> {
     base: usize,
     /// Target size of each level, in bytes.
     targets: [u64; LEVELS],
-    /// Blob files to collect, ascending. The merge uses the same threshold, so an SSTable that is rewritten because of
-    /// such a file no longer references it.
+    /// Blob files with too much garbage, ascending.
     garbage: Vec<FileId>,
     /// No file enters the last level by a move.
     rewrites_last: bool,
@@ -889,24 +899,6 @@ impl<'a, T, B> Picker<'a, T, B> {
         debt - remaining_debt >= plan.cost_bytes()
     }
 
-    /// Plans a rewrite of an SSTable that references a blob file to collect. L0 files wait for the next L0 compaction.
-    fn plan_blob_garbage(&self, reserved_level: Option<usize>) -> Option<Plan<T>> {
-        if self.garbage.is_empty() {
-            return None;
-        }
-        for level in (1..LEVELS)
-            .rev()
-            .filter(|&level| reserved_level != Some(level))
-        {
-            let mut files = self.version.files(level).iter();
-            let due = files.find(|f| !self.is_unavailable(f) && self.refers_to_garbage(&f.meta));
-            if let Some(file) = due {
-                return Some(self.in_place(level, file, Reason::BlobGarbage, BLOB_SCORE));
-            }
-        }
-        None
-    }
-
     fn in_place(
         &self,
         level: usize,
@@ -956,7 +948,6 @@ impl<'a, T, B> Picker<'a, T, B> {
         if !self.version.levels()[output_level]
             .overlapping(&range)
             .is_empty()
-            || self.refers_to_garbage(meta)
             || (self.has_droppable_tombstones(meta) && self.nothing_below(output_level, &range))
         {
             return false;

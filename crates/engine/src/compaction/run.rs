@@ -17,6 +17,7 @@ use crate::base::event::Event;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::compaction::merge::Compaction;
 pub(crate) use crate::compaction::merge::pointer_of;
+use crate::compaction::pick::garbage::Victims;
 use crate::compaction::pick::{self, PickOptions, PlanKind, Reason};
 use crate::compaction::reclaim;
 use crate::compaction::set_aside;
@@ -122,7 +123,8 @@ fn pick_among(
         let state = tree.state();
         let levels = Arc::clone(&state.levels);
         let mut blob_garbage_ratio = base_options.blob_garbage_ratio;
-        if tree.survey.is_quiet.load(Ordering::Relaxed) {
+        let is_quiet = tree.survey.is_quiet.load(Ordering::Relaxed);
+        if is_quiet {
             // Waiting for more garbage would make the relocation cheaper, but a quiet tree gets no more.
             blob_garbage_ratio *= blob_garbage_ratio;
         }
@@ -134,12 +136,15 @@ fn pick_among(
         };
         drop(state);
         let set_aside = core.set_aside.files_of(id);
+        let debt_bytes = tree.collection_debt();
+        let victims = Victims::choose(&levels, &options, is_quiet, debt_bytes, &set_aside);
         let plan = pick::pick_with(
             &levels,
             &options,
             oldest_snapshot,
             rewrites_last,
             &set_aside,
+            &victims,
         );
         let Some(plan) = plan else {
             let next_check = pick::later(&levels, options.now_ms, oldest_snapshot);
@@ -154,10 +159,9 @@ fn pick_among(
         {
             best = Some(Compaction {
                 tree: Arc::clone(tree),
+                moves: victims.moves(&plan, options.sstable_bytes),
                 plan,
                 levels,
-                blob_garbage_ratio,
-                set_aside,
             });
         }
     }
@@ -235,6 +239,9 @@ fn carry_out(core: &Arc<Core>, job: &Arc<Compaction>) -> Result<()> {
         reason: plan.reason.as_str(),
     });
     let merged = split::merge_all(core, job)?;
+    if plan.reason == Reason::BlobGarbage {
+        core.pay_collection_debt(tree, read_bytes);
+    }
     let namespace = tree.id;
     let write_bytes = merged.written.bytes;
     let mut ops = Vec::new();

@@ -485,7 +485,8 @@ pub fn place_ballast(core: &Core) -> Result<()> {
 /// Updates the write pacer with the current flush and compaction backlog.
 pub fn update_pacing(core: &Core) {
     let load = run::load(core);
-    let is_behind = core.pacer.is_behind(&load);
+    let is_collection_behind = core.pacer.note_collection_debt(core.collection_debt());
+    let is_behind = is_collection_behind || core.pacer.is_behind(&load);
     core.urgency.set(is_behind);
     // Writers never yield, so a flush that does may get too little CPU time. It must catch up before they are paced.
     let is_flush_behind = load.waiting_memtable_bytes > core.settings.memtable_bytes as u64;

@@ -108,7 +108,7 @@ impl SetAside {
     }
 
     /// The files of a tree that compactions must not read now, in ascending order.
-    pub(super) fn files_of(&self, tree: NamespaceId) -> Vec<FileId> {
+    pub(crate) fn files_of(&self, tree: NamespaceId) -> Vec<FileId> {
         let failures = self.failures.lock();
         let of_tree = failures
             .iter()

@@ -4,6 +4,7 @@
 //! change lock, the version set's lock, `work` (background jobs). Only the first two may be held across a WAL fsync.
 
 pub mod changefeed;
+mod collection_debt;
 mod commit_lock;
 mod descriptors;
 pub(crate) mod expiry_horizon;
@@ -308,6 +309,8 @@ pub struct Core {
     pub work_done: Condvar,
     /// Slows writers down when background work is behind.
     pub pacer: Pacer,
+    /// See [`Core::collection_debt`].
+    pub(crate) collection_debt_bytes: AtomicU64,
     /// Set while background work is so far behind that writers wait for it, or soon will.
     pub(crate) urgency: Urgency,
     /// Set with `urgency`, and as soon as more than a memtable's budget waits for its flush.
@@ -455,6 +458,7 @@ impl Core {
         if self.set_aside.obstacle_in(&state.levels).is_some() {
             backlog.l0_files = 0;
         }
+        self.limit_collection_debt(tree, &state.levels);
         self.overview.reshaped(tree.id, backlog);
         if tree.is_dropped() {
             // A concurrent namespace drop may already have cleared the statistics, so undo the update.

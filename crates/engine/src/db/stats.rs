@@ -193,7 +193,7 @@ fn stats(core: &Arc<Core>) -> Stats {
     stats.snapshots = core.snapshots.count() as u64;
     stats.oldest_snapshot = core.snapshots.oldest();
     stats.last_seqno = core.snapshots.published();
-    stats.compaction_debt_bytes = core.overview.shape().debt_bytes;
+    stats.compaction_debt_bytes = core.overview.shape().debt_bytes + core.collection_debt();
     stats.disk_full = core.disk_full.load(Ordering::Relaxed);
     stats.poisoned = core.poisoned.lock().clone();
     let work = core.work.lock();

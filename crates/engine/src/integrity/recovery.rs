@@ -254,6 +254,7 @@ fn open_locked(
     let core = Arc::new(Core {
         urgency: Urgency::default(),
         flush_urgency: Urgency::default(),
+        collection_debt_bytes: AtomicU64::new(0),
         scans_want_cut: false.into(),
         commit_waits_for_disk: false.into(),
         pacer: Pacer::new(Arc::clone(&env.clock), settings.memtable_bytes as u64)

@@ -539,6 +539,7 @@ impl Applier {
         });
         self.core.uncount_memtables(tree.set_dropped());
         self.core.overview.forget(tree);
+        self.core.forget_collection_debt(tree);
         external.drop_namespace(tree.id);
         self.swap_trees(|trees| trees.remove(tree.id));
         Ok(Outcome::Dropped)

@@ -219,6 +219,8 @@ pub struct Tree {
     pub voids: DeletedRanges,
     /// The state of the search for obsolete data.
     pub(crate) survey: SurveyState,
+    /// The bytes that collections of blob garbage are behind; negative if they are ahead.
+    pub(crate) collection_balance: Mutex<i64>,
     /// The public handle of the database, for calls on a namespace. It is here so that a namespace handle stays one
     /// pointer, and untyped because its module is a higher one.
     pub(crate) owner: OnceLock<Weak<dyn Any + Send + Sync>>,
@@ -255,6 +257,7 @@ impl Tree {
             skipped_keys: AtomicU64::new(0),
             voids: DeletedRanges::default(),
             survey: SurveyState::default(),
+            collection_balance: Mutex::new(0),
             owner: OnceLock::new(),
             chunks,
         }

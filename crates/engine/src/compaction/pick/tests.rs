@@ -471,6 +471,62 @@ fn blob_garbage_triggers_a_rewrite_of_referring_tables() {
     assert_eq!(ids(&plan), [(6, vec![3])]);
 }
 
+/// One table of the last level with 600 bytes in each of 20 blob files. The later files have more garbage.
+fn with_garbage(l0_files: u64) -> Version {
+    let mut builder = VersionBuilder::new(Arc::new(Version::empty()), None);
+    let mut table = wide(1, 500);
+    for id in 100..120 {
+        table.blob_refs.push(BlobRef {
+            file: FileId(id),
+            count: 1,
+            bytes: 600,
+        });
+        let blob = BlobMeta {
+            id: FileId(id),
+            file_bytes: 900 + id,
+            value_count: 2,
+            value_bytes: 900 + id,
+        };
+        builder.add_blob(blob).unwrap();
+    }
+    builder.add_file(LAST, table).unwrap();
+    for id in 2..2 + l0_files {
+        let file = FileMeta {
+            file_bytes: 10,
+            ..meta(id, "a", "z", (id, id))
+        };
+        builder.add_file(0, file).unwrap();
+    }
+    builder.finish().unwrap().version
+}
+
+#[test]
+fn debt_collects_the_worst_files_but_not_ahead_of_a_deep_l0() {
+    let picked = |l0_files, debt_bytes, set_aside: &[FileId]| {
+        let version = with_garbage(l0_files);
+        let victims = Victims::choose(&version, &options(), false, debt_bytes, set_aside);
+        let plan = pick_with(
+            &version,
+            &options(),
+            SeqNo::ZERO,
+            false,
+            set_aside,
+            &victims,
+        )?;
+        let moves = victims.moves(&plan, options().sstable_bytes);
+        Some((plan.reason, Vec::from_iter(moves.keys().map(|id| id.0))))
+    };
+    let collection = Some((Reason::BlobGarbage, vec![117, 118, 119]));
+    let l0 = Some((Reason::L0, vec![]));
+    assert_eq!(picked(0, 0, &[]), None);
+    assert_eq!(picked(0, 1, &[]), collection);
+    assert_eq!(picked(3, 1, &[]), l0);
+    assert_eq!(picked(5, u64::MAX, &[]), collection);
+    assert_eq!(picked(6, u64::MAX, &[]), l0);
+    assert_eq!(picked(0, 1, &[FileId(118)]).unwrap().1, [116, 117, 119]);
+    assert_eq!(picked(0, 1, &[FileId(1)]), None);
+}
+
 #[test]
 fn a_range_compaction_reaches_the_last_level() {
     let l0 = |id: u64, from: &str, to: &str| (0, meta(id, from, to, (id, id)));
@@ -788,6 +844,7 @@ impl TreeModel {
             self.oldest(),
             false,
             &self.set_aside,
+            &Victims::default(),
         )?;
         let is_damaged = |file: &Arc<LevelFile>| self.set_aside.contains(&file.meta.id);
         assert!(plan.kind != PlanKind::Merge || !plan.files().any(is_damaged));

@@ -8,7 +8,7 @@
 //! * A step is an ordinary compaction with one manifest edit. Stopping or crashing between steps loses nothing, and the
 //!   inputs of a step are freed before the next one begins.
 //! * A step reads as much as about [`STEP_TABLES`] tables have, with the values that it moves out of blob files. It can
-//!   be larger only if one file has or overlaps more, or if it takes L0.
+//!   be larger only if one file overlaps more, or if it takes L0. A file with more values to move takes several steps.
 //! * During a step no other compaction of the same tree runs. Other trees are not held up.
 //! * Between two steps the scheduler runs, so that L0 of the same tree is compacted too.
 
@@ -20,6 +20,7 @@ use crate::base::error::Result;
 use crate::base::key::FileId;
 use crate::base::options::LEVELS;
 use crate::compaction::merge::Compaction;
+use crate::compaction::pick::garbage::{Moves, Victims};
 use crate::compaction::pick::{self, Plan};
 use crate::compaction::run::{self, Job};
 use crate::core::Core;
@@ -106,6 +107,8 @@ struct Sweep<'a> {
     level: usize,
     /// The keys of `range` that are left in `level`.
     rest: KeyRange,
+    /// Steps that return to a file may still move this much. Without a limit, a writer could keep the sweep there.
+    repeat_bytes: u64,
 }
 
 impl Sweep<'_> {
@@ -132,6 +135,22 @@ impl Sweep<'_> {
             self.rest = self.range.clone();
         }
         plan
+    }
+
+    /// Chooses the values that a step moves. If it leaves some in the last level, the sweep returns to its keys.
+    fn choose_moves(&mut self, levels: &Levels, plan: &Plan<TableSlot>) -> Moves {
+        let victims = Victims::all(levels, self.core.settings.given.blob_garbage_ratio);
+        let moves = victims.moves_within(plan, self.step_bytes());
+        if plan.level == LAST
+            && self.repeat_bytes > 0
+            && moves.len() < victims.moves_within(plan, u64::MAX).len()
+            && let Some(first) = plan.files().next()
+        {
+            self.repeat_bytes = self.repeat_bytes.saturating_sub(moves.values().sum());
+            self.level = LAST;
+            self.rest.start = first.meta.smallest.to_vec();
+        }
+        moves
     }
 
     fn step_bytes(&self) -> u64 {
@@ -172,8 +191,11 @@ impl Sweep<'_> {
         let start = (0..examined).find(|&at| gains(at)).unwrap_or(examined);
         let mut end = start;
         let mut bytes = 0;
-        while end < examined && bytes < self.step_bytes() && gains(end) {
+        while end < examined && gains(end) {
             bytes += self.read_bytes(levels, &files[end]);
+            if bytes > self.step_bytes() && end > start {
+                break;
+            }
             end += 1;
         }
         start..end
@@ -210,7 +232,7 @@ impl Sweep<'_> {
             .sum()
     }
 
-    /// The bytes of a file's values in blob files with too much garbage. A compaction of the file moves them.
+    /// The bytes of a file's values in blob files with too much garbage. The sweep moves them.
     fn moved_blob_bytes(&self, levels: &Levels, file: &TableFile) -> u64 {
         let max_ratio = self.core.settings.given.blob_garbage_ratio;
         let is_garbage = |id: FileId| {
@@ -259,6 +281,7 @@ pub(crate) fn compact(
             range,
             newest_file: files().map(|meta| meta.id).max().unwrap_or_default(),
             level: 0,
+            repeat_bytes: levels.blob_bytes(),
         }
     };
     let mut progress = CompactionProgress::default();
@@ -268,16 +291,16 @@ pub(crate) fn compact(
         let Some(plan) = sweep.advance(&levels) else {
             continue;
         };
+        let moves = sweep.choose_moves(&levels, &plan);
         if plan.kind == pick::PlanKind::Merge {
-            let read_bytes = plan.files().map(|file| sweep.read_bytes(&levels, file));
-            progress.read_bytes += read_bytes.sum::<u64>();
+            let read_bytes = plan.files().map(|file| file.meta.file_bytes);
+            progress.read_bytes += read_bytes.sum::<u64>() + moves.values().sum::<u64>();
         }
         let job = Job::new(Compaction {
             tree: Arc::clone(tree),
             plan,
             levels,
-            blob_garbage_ratio: core.settings.given.blob_garbage_ratio,
-            set_aside: Vec::new(),
+            moves,
         });
         let result = run::run(core, &job);
         job.release();

@@ -509,6 +509,19 @@ impl BlobFile {
         })
     }
 
+    /// Like [`BlobFile::read`], but returns the verified record in its stored form.
+    pub(crate) fn read_record<'a>(
+        &self,
+        pointer: &BlobPointer,
+        key: &[u8],
+        buffer: &'a mut Vec<u8>,
+    ) -> Result<BlobRecord<'a>> {
+        self.check_inside(pointer, key)?;
+        buffer.resize(pointer.record_bytes(key.len()) as usize, 0);
+        read_exact(&*self.file, buffer, pointer.offset)?;
+        self.checked(buffer, pointer, key)
+    }
+
     /// Verifies that `bytes` are the record that `pointer` and `key` describe.
     fn checked<'a>(
         &self,

@@ -107,8 +107,12 @@ fn the_values_that_a_step_moves_out_of_blob_files_count_for_its_size() {
         ControlFlow::Continue(())
     })
     .unwrap();
-    // Background compactions move some of the values too, so only the first step has a known size.
-    assert!(reports[1] > table_bytes, "{reports:?}, {table_bytes}");
+    // A step can exceed all tables only by the values that it moves.
+    let mut steps = reports.windows(2).map(|pair| pair[1] - pair[0]);
+    assert!(
+        steps.any(|bytes| bytes > table_bytes),
+        "{reports:?}, {table_bytes}"
+    );
     let live_bytes = KEYS / 2 * VALUE_BYTES;
     for pair in reports.windows(2) {
         assert!(pair[1] - pair[0] < live_bytes / 4, "{reports:?}");
