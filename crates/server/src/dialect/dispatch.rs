@@ -5,7 +5,7 @@ use std::sync::Arc;
 use firn_api::code::Code;
 use firn_service::standing::Action;
 use http::HeaderValue;
-use http::header::CONNECTION;
+use http::header::{CONNECTION, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use hyper::body::Incoming;
 
 use crate::config::listen::Dialect;
@@ -30,6 +30,20 @@ impl Dialect {
             _ => false,
         }
     }
+}
+
+/// Keeps a browser from running a reply, which may have stored text, with the rights of this origin: as a page, which
+/// could use the API and the console's login, or as a script of another page.
+fn confine(reply: &mut Reply) {
+    let headers = reply.headers_mut();
+    headers.insert(
+        CONTENT_SECURITY_POLICY,
+        const { HeaderValue::from_static("sandbox") },
+    );
+    headers.insert(
+        X_CONTENT_TYPE_OPTIONS,
+        const { HeaderValue::from_static("nosniff") },
+    );
 }
 
 impl DialectHandler {
@@ -105,6 +119,7 @@ impl DialectHandler {
         drop(call);
         let answer = answer.reserve_memory(&frontend.service, op, parts.uri.path());
         let DialectReply { mut reply, code } = answer;
+        confine(&mut reply);
         let code = code.map_or("ok", Code::name);
         running.add_client_wait(incoming.client_wait());
         running.reply_started();

@@ -926,3 +926,39 @@ fn the_page_lists_every_case() {
         "tests/dialect-cases.md is stale: UPDATE=1 cargo test --test server dialects::"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_page_keeps_its_media_type_and_cannot_run() {
+    let server = Running::start_with(|config| config.legacy_apis = true).await;
+    for (text, media_type) in [
+        ("<p>A comment</p>", "text/html"),
+        ("<?xml version=\"1.0\"?><svg/>", "text/xml"),
+    ] {
+        server.put("/v1/keys/k", text.as_bytes()).await;
+        let raw = server.get("/v1/k").await;
+        assert_eq!(raw.text(), text);
+        assert!(raw.header("content-type").unwrap().starts_with(media_type));
+        for target in [
+            "/v1/k",
+            "/?key=k",
+            "/read?key=k",
+            "/kv/k",
+            "/kv/read/k",
+            "/range?start=a&end=z",
+        ] {
+            let reply = server.get(target).await;
+            assert_eq!(reply.status, 200, "{target}");
+            assert_eq!(
+                reply.header("content-security-policy"),
+                Some("sandbox"),
+                "{target}"
+            );
+            assert_eq!(
+                reply.header("x-content-type-options"),
+                Some("nosniff"),
+                "{target}"
+            );
+        }
+    }
+    server.stop().await;
+}
