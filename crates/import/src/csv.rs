@@ -3,6 +3,8 @@
 //! If the only columns are `key` and `value`, they are stored as such. Otherwise the key is the column given with
 //! `--key` (default: `key`), and the value is the row as a JSON object. The separator is whichever of comma, semicolon
 //! and tab occurs most often in the first line.
+//!
+//! For documents the input is read twice, because the last row can change the type of a column.
 
 use std::io::BufRead;
 
@@ -11,9 +13,9 @@ use firn_api::text::push_json_string;
 
 use crate::entry::{Entry, OnEntry};
 use crate::error::{Failure, Result};
-use crate::input::{Input, MAX_PLAIN_LINE_BYTES, next_line};
+use crate::input::{self, Input, MAX_PLAIN_LINE_BYTES, Rewindable, next_line};
 use crate::messages::note;
-use crate::value_type::{Cell, Contents, ValueType};
+use crate::value_type::Contents;
 
 /// Supported column separators.
 const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
@@ -47,9 +49,8 @@ struct Columns {
     key: usize,
     /// Set only if the columns are exactly `key` and `value`.
     value: Option<usize>,
-    value_type: ValueType,
-    /// For each column, what its cells have become in documents.
-    contents: Vec<Contents>,
+    /// Whether the header has spaces after its separators.
+    has_padding: bool,
 }
 
 /// The column with exactly this name, or else the only one that has it in another case.
@@ -68,11 +69,7 @@ fn position(names: &[String], wanted: &str) -> std::result::Result<Option<usize>
 }
 
 impl Columns {
-    fn of(
-        names: &Row,
-        wanted: Option<&str>,
-        value_type: ValueType,
-    ) -> std::result::Result<Self, String> {
+    fn of(names: &Row, wanted: Option<&str>) -> std::result::Result<Self, String> {
         let names = names.cells().map(std::str::from_utf8);
         let names = names.collect::<std::result::Result<Vec<_>, _>>();
         let names = names.map_err(|_| format!("line 1: {NOT_UTF8}"))?;
@@ -84,11 +81,6 @@ impl Columns {
             .into_iter()
             .map(|name| name.trim().to_owned())
             .collect();
-        if has_padding {
-            note(format_args!(
-                "the header has spaces after its separators: in other rows, such spaces are stored"
-            ));
-        }
         // Some spreadsheets write trailing separators.
         while names.pop_if(|name| name.is_empty()).is_some() {}
         let at = |wanted: &str| position(&names, wanted);
@@ -110,22 +102,30 @@ impl Columns {
         };
         let is_pair = names.len() == 2 && names[key].eq_ignore_ascii_case("key");
         let value = if is_pair { at("value")? } else { None };
-        if wanted.is_none() && value.is_none() {
-            note(format_args!(
-                "the columns are {shown}, not just key and value: each row is stored as a JSON object"
-            ));
-        }
-        let contents = vec![Contents::default(); names.len()];
         Ok(Self {
             names,
             key,
             value,
-            value_type,
-            contents,
+            has_padding,
         })
     }
 
-    fn entry(&mut self, row: &Row, line: u64) -> std::result::Result<Entry, String> {
+    fn print_notes(&self, has_chosen_key: bool) {
+        if self.has_padding {
+            note(format_args!(
+                "the header has spaces after its separators: in other rows, such spaces are stored"
+            ));
+        }
+        if !has_chosen_key && self.value.is_none() {
+            let shown = self.names.join(", ");
+            note(format_args!(
+                "the columns are {shown}, not just key and value: each row is stored as a JSON object"
+            ));
+        }
+    }
+
+    /// The cells of a row that can be stored.
+    fn cells<'r>(&self, row: &'r Row) -> std::result::Result<Vec<&'r str>, String> {
         if !row.has_valid_quotes {
             return Err(BAD_QUOTE.into());
         }
@@ -148,25 +148,30 @@ impl Columns {
             let text = std::str::from_utf8(cell);
             cells.push(text.map_err(|_| NOT_UTF8)?);
         }
+        if self.value.is_none() && cells[self.key].is_empty() {
+            let name = &self.names[self.key];
+            return Err(format!("the key column {name:?} is empty"));
+        }
+        Ok(cells)
+    }
+
+    /// Without the `contents` of the columns, all cells become strings.
+    fn entry(&self, row: &Row, contents: &[Contents]) -> std::result::Result<Entry, String> {
+        let cells = self.cells(row)?;
         let read = row.cells().map(|cell| cell.len() as u64 + 1).sum();
         let key = cells[self.key].as_bytes().to_vec();
         if let Some(value) = self.value {
             return Ok(Entry::of(key, cells[value].into(), read));
         }
-        if key.is_empty() {
-            let name = &self.names[self.key];
-            return Err(format!("the key column {name:?} is empty"));
-        }
         let mut object = Vec::new();
-        for ((name, cell), contents) in self.names.iter().zip(cells).zip(&mut self.contents) {
+        for (column, (name, cell)) in self.names.iter().zip(cells).enumerate() {
             object.push(if object.is_empty() { b'{' } else { b',' });
             push_json_string(&mut object, name);
             object.push(b':');
-            let kind = match self.value_type {
-                ValueType::String => Cell::Text,
-                ValueType::Json => contents.add(cell, line),
-            };
-            kind.push(&mut object, cell);
+            match contents.get(column) {
+                Some(contents) => contents.push(&mut object, cell)?,
+                None => push_json_string(&mut object, cell),
+            }
         }
         object.push(b'}');
         Ok(Entry::of(key, object, read))
@@ -270,43 +275,105 @@ impl Row {
     }
 }
 
+/// An input whose header has been read.
+struct Table {
+    input: Input,
+    reader: Reader,
+    columns: Columns,
+    row: Row,
+}
+
+impl Table {
+    /// Returns `None` if the input is empty.
+    fn open(input: Input, key: Option<&str>) -> Result<Option<Self>> {
+        let (head, mut input) = input::peek_head(input)?;
+        // Excel's `sep=` line declares the separator.
+        let declared = head.strip_prefix(b"sep=").and_then(<[u8]>::first).copied();
+        let separator = declared.or_else(|| separator(&head)).unwrap_or(b',');
+        if declared.is_some() {
+            next_line(&mut input, &mut Vec::new(), &mut 0, 4096)?;
+        }
+        let mut reader = ReaderBuilder::new().delimiter(separator).build();
+        reader.set_line(if declared.is_some() { 2 } else { 1 });
+        let mut row = Row {
+            bytes: vec![0; 4096],
+            ends: vec![0; 64],
+            len: 0,
+            separator,
+            has_valid_quotes: true,
+        };
+        if !row.read(&mut input, &mut reader)? {
+            return Ok(None);
+        }
+        let columns = Columns::of(&row, key).map_err(Failure::usage)?;
+        Ok(Some(Self {
+            input,
+            reader,
+            columns,
+            row,
+        }))
+    }
+
+    /// Reads the next row, and returns its line. Skips the blank rows that spreadsheets export.
+    fn next_row(&mut self) -> Result<Option<u64>> {
+        loop {
+            let line = self.reader.line();
+            if !self.row.read(&mut self.input, &mut self.reader)? {
+                return Ok(None);
+            }
+            if self.row.cells().any(|cell| !cell.trim_ascii().is_empty()) {
+                return Ok(Some(line));
+            }
+        }
+    }
+
+    /// Finds what each column holds. A bad row does not count, because it will not be stored.
+    fn survey(mut self) -> Result<Vec<Contents>> {
+        if self.columns.value.is_some() {
+            return Ok(Vec::new());
+        }
+        let mut all = vec![Contents::default(); self.columns.names.len()];
+        while let Some(line) = self.next_row()? {
+            let cells = self.columns.cells(&self.row).unwrap_or_default();
+            for (contents, cell) in all.iter_mut().zip(cells) {
+                contents.add(cell, line);
+            }
+        }
+        for (name, contents) in self.columns.names.iter().zip(&all) {
+            contents.report(name, self.row.separator);
+        }
+        Ok(all)
+    }
+}
+
+/// Reads rows whose columns have these `contents`, or else only strings.
 pub(crate) fn read(
-    mut input: Input,
+    input: Input,
     key: Option<&str>,
-    value_type: ValueType,
+    contents: &[Contents],
     on_entry: &mut OnEntry<'_>,
 ) -> Result<()> {
-    let head = input.fill_buf()?;
-    // Excel's `sep=` line declares the separator.
-    let declared = head.strip_prefix(b"sep=").and_then(<[u8]>::first).copied();
-    let separator = declared.or_else(|| separator(head)).unwrap_or(b',');
-    if declared.is_some() {
-        next_line(&mut input, &mut Vec::new(), &mut 0, 4096)?;
-    }
-    let mut reader = ReaderBuilder::new().delimiter(separator).build();
-    reader.set_line(if declared.is_some() { 2 } else { 1 });
-    let mut row = Row {
-        bytes: vec![0; 4096],
-        ends: vec![0; 64],
-        len: 0,
-        separator,
-        has_valid_quotes: true,
-    };
-    if !row.read(&mut input, &mut reader)? {
+    let Some(mut table) = Table::open(input, key)? else {
         return Ok(());
-    }
-    let mut columns = Columns::of(&row, key, value_type).map_err(Failure::usage)?;
-    let mut line = reader.line();
-    while row.read(&mut input, &mut reader)? {
-        // Skip the blank rows that spreadsheets export.
-        if row.cells().any(|cell| !cell.trim_ascii().is_empty()) {
-            let entry = columns.entry(&row, line);
-            on_entry(entry.map_err(|detail| Failure::usage(format!("line {line}: {detail}"))))?;
-        }
-        line = reader.line();
-    }
-    for (name, contents) in columns.names.iter().zip(&columns.contents) {
-        contents.report(name, separator);
+    };
+    table.columns.print_notes(key.is_some());
+    while let Some(line) = table.next_row()? {
+        let entry = table.columns.entry(&table.row, contents);
+        on_entry(entry.map_err(|detail| Failure::usage(format!("line {line}: {detail}"))))?;
     }
     Ok(())
+}
+
+/// Reads rows as documents, in which each column has one type.
+pub(crate) fn read_documents(
+    data: &Rewindable,
+    key: Option<&str>,
+    on_entry: &mut OnEntry<'_>,
+) -> Result<()> {
+    let open = || input::text(data.open()?);
+    let Some(table) = Table::open(open()?, key)? else {
+        return Ok(());
+    };
+    let contents = table.survey()?;
+    read(open()?, key, &contents, on_entry)
 }

@@ -43,10 +43,15 @@ pub struct Rewindable(File);
 
 impl Rewindable {
     /// Takes the unread `input` of `path`. A pipe is copied to a temporary file.
-    pub fn new(path: &Path, mut input: Input) -> Result<Self> {
+    pub fn new(path: &Path, input: Input) -> Result<Self> {
         if let Some(file) = files::open_regular(path)? {
             return Ok(Self(file));
         }
+        Self::copy_of(input)
+    }
+
+    /// Copies `input` to a temporary file.
+    pub(crate) fn copy_of(mut input: Input) -> Result<Self> {
         let mut file = files::temporary()?;
         while let bytes @ [_, ..] = input.fill_buf()? {
             let len = bytes.len();

@@ -1,5 +1,7 @@
 //! Reads a file or a stream in one of the formats.
 
+use std::path::Path;
+
 use crate::csv;
 use crate::deb822::deb822;
 use crate::detect;
@@ -7,7 +9,7 @@ use crate::document;
 use crate::dump;
 use crate::entry::{Entry, Expiry, Kind, OnEntry};
 use crate::error::Result;
-use crate::input::{self, Input};
+use crate::input::{self, Input, Rewindable};
 use crate::line::EntryParser;
 use crate::mdb_dump;
 use crate::ndjson::ndjson;
@@ -28,6 +30,8 @@ pub struct Options<'a> {
     pub namespace: &'a str,
     /// The type to which the caller [converts](ValueType::convert) the values.
     pub value_type: ValueType,
+    /// Where the input comes from. Input that is read twice is copied, unless this is a regular file.
+    pub path: Option<&'a Path>,
 }
 
 /// Calls `each` with every entry of `input`. Directories are read with [`crate::files::walk`] or
@@ -69,7 +73,14 @@ pub fn entries(
         ImportFormat::Json => {
             document::read(input, key, options.value_type, &mut parser, &mut on_entry)
         }
-        ImportFormat::Csv => csv::read(input, key, options.value_type, &mut on_entry),
+        ImportFormat::Csv if options.value_type == ValueType::Json => {
+            let data = match options.path {
+                Some(path) => Rewindable::new(path, input)?,
+                None => Rewindable::copy_of(input)?,
+            };
+            csv::read_documents(&data, key, &mut on_entry)
+        }
+        ImportFormat::Csv => csv::read(input, key, &[], &mut on_entry),
         ImportFormat::MdbDump => mdb_dump::read(input, &mut on_entry),
         _ => tsv::lines(input, &mut on_entry),
     };

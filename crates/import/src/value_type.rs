@@ -17,7 +17,7 @@ pub enum ValueType {
     /// Strings, unless the input names another type
     #[default]
     String,
-    /// JSON documents, which indexes can search. In CSV, a cell that is a JSON number becomes a number, and an empty
+    /// JSON documents, which indexes can search. In CSV, a column that has only JSON numbers gets numbers, and an empty
     /// cell becomes null
     Json,
 }
@@ -49,11 +49,10 @@ impl ValueType {
     }
 }
 
-/// What a cell of a table becomes in a document.
+/// What a cell of a table looks like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cell {
-    /// An index takes `null` for a missing value, but leaves out a document that has `""` in place of a number.
-    Null,
+enum Cell {
+    Blank,
     Number,
     /// Text that people may mean as a number, such as `1,5` or `$3`.
     NumberAsText,
@@ -62,8 +61,9 @@ pub(crate) enum Cell {
 
 impl Cell {
     fn of(cell: &str) -> Self {
+        let cell = cell.trim();
         if cell.is_empty() {
-            return Self::Null;
+            return Self::Blank;
         }
         let is_digit = |c: char| c.is_ascii_digit();
         let unsigned = cell.strip_prefix('-').unwrap_or(cell);
@@ -80,18 +80,9 @@ impl Cell {
         }
         Self::Text
     }
-
-    /// Appends `cell` as JSON.
-    pub(crate) fn push(self, out: &mut Vec<u8>, cell: &str) {
-        match self {
-            Self::Null => out.extend_from_slice(b"null"),
-            Self::Number => out.extend_from_slice(cell.as_bytes()),
-            Self::NumberAsText | Self::Text => push_json_string(out, cell),
-        }
-    }
 }
 
-/// Finds a column in which a numeric index would miss or misread rows.
+/// What the cells of a column hold. They all get one type, because an index leaves out a document with another.
 #[derive(Clone, Default)]
 pub(crate) struct Contents {
     has_numbers: bool,
@@ -103,22 +94,45 @@ pub(crate) struct Contents {
 }
 
 impl Contents {
-    pub(crate) fn add(&mut self, cell: &str, line: u64) -> Cell {
+    pub(crate) fn add(&mut self, cell: &str, line: u64) {
         let kind = Cell::of(cell);
         self.has_numbers |= kind == Cell::Number;
         let example = match kind {
-            Cell::Number if may_have_thousands_point(cell) => &mut self.ambiguous,
-            Cell::Null | Cell::Number => return kind,
+            Cell::Number if may_have_thousands_point(cell.trim()) => &mut self.ambiguous,
+            Cell::Blank | Cell::Number => return,
             Cell::NumberAsText => &mut self.number_as_text,
             Cell::Text => &mut self.text,
         };
         example.get_or_insert_with(|| format!("line {line}: \"{}\"", show_key(cell.as_bytes())));
-        kind
+    }
+
+    fn is_numeric(&self) -> bool {
+        self.has_numbers && self.number_as_text.is_none() && self.text.is_none()
+    }
+
+    /// Appends a cell as JSON. REQUIRES: all cells of the column have been added.
+    pub(crate) fn push(&self, out: &mut Vec<u8>, cell: &str) -> std::result::Result<(), String> {
+        if !self.is_numeric() && !cell.is_empty() {
+            push_json_string(out, cell);
+            return Ok(());
+        }
+        match Cell::of(cell) {
+            // An index takes `null` for a missing value, but leaves out a document with `""` in place of a number.
+            Cell::Blank => out.extend_from_slice(b"null"),
+            Cell::Number => out.extend_from_slice(cell.trim().as_bytes()),
+            Cell::NumberAsText | Cell::Text => {
+                return Err("the file has changed while it was read: import it again".into());
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn report(&self, column: &str, separator: u8) {
         // Spreadsheets write semicolons where the comma is the decimal mark.
-        if let (b';', Some(example)) = (separator, &self.ambiguous) {
+        if separator == b';'
+            && self.is_numeric()
+            && let Some(example) = &self.ambiguous
+        {
             warn(format_args!(
                 "{example} in the column {column:?} is read with a decimal point: if the point separates thousands, \
                  remove it and import the file again"
@@ -127,8 +141,8 @@ impl Contents {
         let beside_numbers = self.text.as_ref().filter(|_| self.has_numbers);
         if let Some(example) = self.number_as_text.as_ref().or(beside_numbers) {
             warn(format_args!(
-                "{example} in the column {column:?} is stored as text: if the column has numbers, write them like \
-                 -1234.5, and leave missing ones empty"
+                "{example} in the column {column:?} is no JSON number, so the whole column is stored as text: for \
+                 numbers, write them like -1234.5, and leave missing ones empty"
             ));
         }
     }

@@ -396,7 +396,27 @@ fn rows_become_documents_with_their_numbers() {
         "csv",
         &by_id,
         "id;a;b;c;d;e;f;g\n1;-0.50;\"2E3\";007;;1,5;1e999;true\n2;n/a;12.000;;;;;\n",
-        r#"{"id":1,"a":-0.50,"b":2E3,"c":"007","d":null,"e":"1,5","f":"1e999","g":"true"}"#,
+        r#"{"id":1,"a":"-0.50","b":2E3,"c":"007","d":null,"e":"1,5","f":"1e999","g":"true"}"#,
+    );
+    let codes = format!(
+        "id,zip,n\n1,10115, -0.50\n{}3,01067,7\n4,bad,row,\"x\"\n",
+        "2,80331, \n".repeat(2_000)
+    );
+    documents(
+        "csv",
+        &["--key", "id", "--skip-bad"],
+        &codes,
+        r#"{"id":1,"zip":"10115","n":-0.50}"#,
+    );
+    for input in ["number;id\n2;1\n", "\u{feff}sep=|\nnumber|id\n2|1\n"] {
+        documents("csv", &by_id, input, r#"{"number":2,"id":1}"#);
+    }
+    // A resumed import gives a column the same type.
+    documents(
+        "csv",
+        &["--key", "id", "--skip", "1"],
+        "id,zip\n1,01067\n2,10115\n",
+        r#"{"id":2,"zip":"10115"}"#,
     );
     for warning in [
         r#"line 3: "12.000" in the column "b""#,

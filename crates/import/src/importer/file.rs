@@ -89,6 +89,7 @@ impl Importer<'_> {
                     key_field: file.key_field,
                     namespace: self.settings.namespace,
                     value_type: self.settings.value_type,
+                    path: Some(file.path),
                 };
                 read::entries(kind, open()?, &options, &mut |entry| self.on_entry(entry))
             }
