@@ -9,7 +9,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::http::DOCUMENT_TYPE;
 use firn_client::{Builder, ErrorKind, PutOptions};
-use firn_engine::{Condition, Db, Namespace, Options, SeqNo, WriteBatch};
+use firn_engine::{Condition, Db, Event, EventListener, Namespace, Options, SeqNo, WriteBatch};
 use firn_import::entry::Entry;
 use firn_import::redis::target::{KeyRange, OnKey, Reason, Refusal, Reply, StoredKey, Target};
 use firn_rdb::part::Part;
@@ -79,6 +79,17 @@ fn put_options(expiry: Option<Expiry>) -> PutOptions {
         ttl,
         expires_at_ms,
         ..PutOptions::default()
+    }
+}
+
+/// Prints each raise of the format version, as a server logs it.
+struct FormatNotes;
+
+impl EventListener for FormatNotes {
+    fn on_event(&self, event: &Event) {
+        if matches!(event, Event::FormatRaised { .. }) {
+            crate::output::note(format_args!("firn: {event}"));
+        }
     }
 }
 
@@ -363,6 +374,10 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
     }
     let is_node = path != dir;
     let db = Db::open(path, options)?;
+    // No earlier release has written to an empty database.
+    if access != Access::Read && db.last_seqno() > SeqNo::ZERO {
+        db.set_listener(Arc::new(FormatNotes));
+    }
     // A damaged database must stay readable, so only a writer fails on an error here.
     match firn_server::serve::shard_data_warning(&db, dir) {
         Ok(Some(_)) if is_node => crate::output::warn(format_args!(

@@ -294,7 +294,7 @@ impl Db {
         if core.external.is_some() {
             return Err(Error::FormatLevel { needs: level, has });
         }
-        let raised = core.run_as_job(|| core.versions.raise_format_level(level));
+        let raised = core.run_as_job(|| core.raise_format_version(level));
         core.schedule_soon();
         raised
     }

@@ -323,3 +323,23 @@ mod compat {
         assert!(output.stderr.contains("unsupported format"), "{output:?}");
     }
 }
+
+#[test]
+fn a_local_command_says_that_it_has_raised_the_format_version() {
+    let test_dir = TestDir::new();
+    let import = |kind| {
+        let args = [
+            "import",
+            "--format",
+            "lines",
+            "--data-dir",
+            "d",
+            "--type",
+            kind,
+        ];
+        test_dir.run_with(&args, b"k\t1").stderr
+    };
+    assert!(!import("string").contains("format version"));
+    assert!(import("json").contains("the format version was raised from 1 to 8"));
+    assert!(!import("json").contains("format version"));
+}

@@ -143,6 +143,13 @@ pub enum Event {
         /// The number of entries taken from the other replica.
         entries: u64,
     },
+    /// The format version was raised for good. If the database has no listener yet, its first one gets this event.
+    FormatRaised {
+        /// The version before.
+        from: u16,
+        /// The version that a build must now support to open the database.
+        to: u16,
+    },
 }
 
 impl Event {
@@ -153,9 +160,10 @@ impl Event {
                 Severity::Error
             }
             Self::BackgroundError { .. } | Self::TableNotRefilled { .. } => Severity::Warning,
-            Self::RecoveryEnd { .. } | Self::DiskRecovered | Self::TableRefilled { .. } => {
-                Severity::Info
-            }
+            Self::RecoveryEnd { .. }
+            | Self::DiskRecovered
+            | Self::FormatRaised { .. }
+            | Self::TableRefilled { .. } => Severity::Info,
             Self::FlushBegin { .. }
             | Self::FlushEnd { .. }
             | Self::CompactionBegin { .. }
@@ -241,6 +249,11 @@ impl fmt::Display for Event {
             Self::DiskRecovered => {
                 f.write_str("disk space is available again, writes are accepted")
             }
+            Self::FormatRaised { from, to } => write!(
+                f,
+                "the format version was raised from {from} to {to}: releases that lack version {to} can no longer \
+                 open this data"
+            ),
             Self::StallBegin { reason } => write!(f, "write stall started: {reason}"),
             Self::StallEnd { micros } => write!(f, "write stall ended after {micros} us"),
             Self::LogPoisoned { error } => {
@@ -639,19 +652,26 @@ pub struct Observer {
     /// The counters.
     pub counters: LiveCounters,
     listener: parking_lot::RwLock<Option<Arc<dyn EventListener>>>,
+    /// The raises of the format version before the first listener. Background work begins when a database opens.
+    unheard: parking_lot::Mutex<Vec<Event>>,
 }
 
 impl Observer {
     /// Replaces the listener.
     pub fn set_listener(&self, listener: Arc<dyn EventListener>) {
         *self.listener.write() = Some(listener);
+        let unheard = std::mem::take(&mut *self.unheard.lock());
+        unheard.into_iter().for_each(|event| self.emit(event));
     }
 
     /// Passes an event to the listener, if there is one.
     pub fn emit(&self, event: Event) {
-        let listener = self.listener.read().clone();
-        if let Some(listener) = listener {
+        let current = self.listener.read();
+        if let Some(listener) = current.clone() {
+            drop(current);
             callback::contain(move || listener.on_event(&event));
+        } else if matches!(event, Event::FormatRaised { .. }) {
+            self.unheard.lock().push(event);
         }
     }
 }

@@ -42,7 +42,7 @@ pub const INCREMENTAL: u16 = 7;
 pub const DOCUMENTS: u16 = 8;
 /// The format version that introduced receipts, from which a node learns the outcome of a write after a failover.
 pub const RECEIPTS: u16 = 9;
-/// The format version that introduced generations of secondary indexes, and outlines of JSON documents.
+/// The format version that introduced generations of secondary indexes, and in a cluster outlines of JSON documents.
 pub const GENERATIONS: u16 = 9;
 
 /// Returns an error message if this build does not support format version `level`.

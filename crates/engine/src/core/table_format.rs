@@ -1,4 +1,4 @@
-//! Decides the format of new SSTables.
+//! Decides the format of new SSTables, and raises the format version.
 //!
 //! Table version 2 and Zstandard need [format version](crate::base::formats) 6, which older builds refuse. So a
 //! standalone database is raised only when it gains by that: when it is to write Zstandard, or has grown so large that
@@ -6,6 +6,7 @@
 //! with LZ4 until the cluster has been upgraded.
 
 use crate::base::error::Result;
+use crate::base::event::Event;
 use crate::base::formats;
 use crate::base::options::Compression;
 use crate::core::Core;
@@ -18,6 +19,17 @@ const LARGE_DATA_FACTOR: u64 = 4;
 const MIN_MEMORY_BYTES_TO_TRAIN: usize = 64 << 20;
 
 impl Core {
+    /// Durably raises the format version to at least `to`, and reports that. The caller must be a job that may write
+    /// to the manifest.
+    pub(crate) fn raise_format_version(&self, to: u16) -> Result<()> {
+        let from = self.versions.format_level();
+        if from < to {
+            self.versions.raise_format_level(to)?;
+            self.observer.emit(Event::FormatRaised { from, to });
+        }
+        Ok(())
+    }
+
     /// The format for tables that are configured with `compression`. May raise the format version, durably, so the
     /// caller must be a job that may write to the manifest.
     pub(crate) fn table_format(&self, compression: Compression) -> Result<TableFormat> {
@@ -26,7 +38,7 @@ impl Core {
             && self.external.is_none()
             && (compression == Compression::Zstd || self.is_large())
         {
-            self.versions.raise_format_level(formats::PAGED)?;
+            self.raise_format_version(formats::PAGED)?;
         }
         if !is_raised() {
             return Ok(TableFormat::Version1);

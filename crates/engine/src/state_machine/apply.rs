@@ -648,7 +648,7 @@ impl Applier {
     /// requests it, before storing anything that needs the new version. Writes to the disk.
     pub fn raise_format_level(&self, level: u16) -> Result<()> {
         let core = &self.core;
-        let raised = core.run_as_job(|| core.versions.raise_format_level(level));
+        let raised = core.run_as_job(|| core.raise_format_version(level));
         core.schedule_soon();
         raised
     }

@@ -1,5 +1,5 @@
 //! Decides whether a command may write the structures of later format versions: rank indexes, counters and segmented
-//! strings from version 4, pages and the deltas of rank indexes from version 7, outlines of documents from version 9.
+//! strings from version 4, pages and the deltas of rank indexes from version 7, and outlines of documents.
 //!
 //! These structures only make commands faster, so their absence is never an error. A value that already has one must
 //! keep it up to date without checking the version: the store had that version when the structure was written, and a
@@ -21,9 +21,12 @@ impl Context {
         self.may_write(formats::INCREMENTAL)
     }
 
-    /// Whether the running command may give a JSON document an outline.
-    pub(crate) fn may_write_outline(&self) -> Result<bool, CommandError> {
-        self.may_write(formats::GENERATIONS)
+    /// Whether the running command may give a JSON document an outline. That raises no version: a build without
+    /// outlines ignores one, and its changes make it invalid. In a cluster, such builds and newer ones would take
+    /// turns, and each turn would rewrite the document.
+    pub(crate) fn may_write_outline(&self) -> bool {
+        let store = self.store();
+        !store.is_node() || store.engine().format_level() >= formats::GENERATIONS
     }
 
     /// Call this only just before writing a structure of `version`, because it upgrades a standalone store. A cluster

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use firn_engine::version::edit::Applied;
-use firn_engine::{Db, Error, ExternalLog, formats, repair_dir};
+use firn_engine::{Compression, Db, Error, Event, EventListener, ExternalLog, formats, repair_dir};
 use firn_io::fs::fault::{FaultFs, Verdict};
 use firn_io::fs::mem::{CrashMode, MemFs};
 use parking_lot::Mutex;
@@ -112,4 +112,30 @@ fn a_replica_raises_its_format_version_through_the_log() {
     db.need_format_level(2).unwrap();
     db.checkpoint(Path::new("/copy")).unwrap();
     assert_eq!(open("/copy").0.format_level(), 2);
+}
+
+#[derive(Default)]
+struct Raises(Mutex<Vec<(u16, u16)>>);
+
+impl EventListener for Raises {
+    fn on_event(&self, event: &Event) {
+        if let Event::FormatRaised { from, to } = *event {
+            self.0.lock().push((from, to));
+        }
+    }
+}
+
+#[test]
+fn each_raise_is_reported_once_even_before_there_is_a_listener() {
+    let fixture = Fixture::on(MemFs::new(), 1);
+    let mut options = tiny();
+    options.compression = Compression::Zstd;
+    let db = fixture.open(options).unwrap();
+    db.need_format_level(2).unwrap();
+    let raises = Arc::new(Raises::default());
+    db.set_listener(raises.clone());
+    db.need_format_level(2).unwrap();
+    db.put(b"k", b"v").unwrap();
+    db.flush().unwrap();
+    assert_eq!(*raises.0.lock(), [(1, 2), (2, formats::PAGED)]);
 }

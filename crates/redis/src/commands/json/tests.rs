@@ -67,6 +67,7 @@ async fn changing_a_number_in_a_megabyte_writes_one_piece_the_outline_and_the_me
     let before = redis.store.engine().last_seqno().0;
     assert_eq!(run(&redis, "json.numincrby d $.n 12345").await, "[12345]");
     assert_eq!(redis.store.engine().last_seqno().0 - before, 3);
+    assert_eq!(redis.store.engine().format_level(), formats::DOCUMENTS);
     assert!(subkeys(&redis).iter().all(|(_, len)| *len <= 16 << 10));
 }
 
@@ -225,4 +226,25 @@ async fn a_document_without_an_outline_gets_one_with_its_next_change() {
     assert_eq!(run(&redis, "json.arrlen d items").await, ":1000");
     assert_eq!(run(&redis, "json.arrappend d items 1").await, ":1001");
     assert_eq!(subkeys(&redis).len(), all.len());
+}
+
+/// A release without outlines changes the pieces and leaves the old outline.
+#[tokio::test]
+async fn an_outdated_outline_is_ignored_and_replaced_in_the_same_format_version() {
+    let redis = redis();
+    let db = redis.store.engine().clone();
+    run(&redis, &format!("json.set d $ {}", large(1_000).1)).await;
+    let ns = redis.store.default_namespace(ADMIN);
+    let namespace = redis.store.subkeys_of(&ns).unwrap().unwrap().namespace;
+    let (key, _) = subkeys(&redis).pop().unwrap();
+    assert!(key.ends_with(b"o"));
+    let outline = db.get_entry(&namespace, &key).unwrap().unwrap().value;
+    run(&redis, "json.arrinsert d $.items 0 1 2").await;
+    let mut batch = firn_engine::WriteBatch::new();
+    batch.put(&namespace, &key, &outline).unwrap();
+    db.write(batch, &Default::default()).unwrap();
+    assert_eq!(run(&redis, "json.arrlen d $.items").await, ":1002");
+    assert_eq!(run(&redis, "json.numincrby d $.items[1] 5").await, "[7]");
+    assert_eq!(run(&redis, "json.get d $.items[1]").await, "[7]");
+    assert_eq!(db.format_level(), formats::DOCUMENTS);
 }

@@ -18,7 +18,7 @@
 //! 2. The digest is the XOR of the XXH3-64 hashes of all pieces, each seeded with its number. Every read checks it, so
 //!    a lost piece causes an error, and never another document.
 //! 3. Every change writes the metadata, whose version is therefore that of the document.
-//! 4. From format version 9, the *outline* lets a command read only the pieces that it needs. It is derived data, and
+//! 4. The *outline* lets a command read only the pieces that it needs. It is derived data, and
 //!    counts only if its hashes add up to the digest. Without one, the next change writes the whole document.
 //!
 //! **After a crash** or a rollback the document is the old or the new one. A change is one batch. A new document of
@@ -176,7 +176,7 @@ impl Document {
             context.metadata_buffer = value;
             return written;
         }
-        let has_outline = context.may_write_outline()?;
+        let has_outline = context.may_write_outline();
         let external = External::new(key, context.store().random(), None, 0);
         context.put_subkey(external.prefix(), &[0])?;
         let mut collection = Collection::new(key, Type::Document);
@@ -271,7 +271,7 @@ impl Document {
                 }
             };
         let keeps_pieces =
-            len > MIN_CUT_BYTES && (outline.is_some() || !context.may_write_outline()?);
+            len > MIN_CUT_BYTES && (outline.is_some() || !context.may_write_outline());
         if keeps_pieces && let Some(rewrites) = pieces::plan(pieces, &splices, MAX_REWRITTEN_BYTES)
         {
             let mut outline = outline.clone();
