@@ -40,10 +40,11 @@ use firn_engine::batch::{BatchReader, Condition, Requirement, Ttl};
 use firn_engine::key::{Kind, NamespaceId};
 use firn_engine::options::{MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES};
 use firn_engine::state_machine::apply::Change;
-use firn_engine::{ReadSet, SeqNo, WriteBatch};
+use firn_engine::{Db, ReadSet, SeqNo, WriteBatch};
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u64, put_varint_u32, put_varint_u64};
 
 use crate::codec::{DecodeError, decode_all};
+use crate::full_disk;
 use crate::observation::Observation;
 use crate::receipts::Label;
 use crate::request_id::RequestId;
@@ -340,8 +341,8 @@ impl Write {
 
     /// Whether a full disk accepts the write: it only deletes, or it may be a revocation. That is a small write to the
     /// namespace `users`, or a small part of a copy of the catalog.
-    pub(crate) fn fits_full_disk(&self, users: Option<NamespaceId>) -> bool {
-        if self.only_deletes() {
+    pub(crate) fn fits_full_disk(&self, db: &Db, users: Option<NamespaceId>) -> bool {
+        if self.only_deletes(db) {
             return true;
         }
         if self.bytes.len() > MAX_FULL_DISK_BYTES {
@@ -358,19 +359,16 @@ impl Write {
         }
     }
 
-    /// Whether the write only deletes. Such writes are accepted on a full disk because they free space.
-    pub fn only_deletes(&self) -> bool {
+    /// Whether the write only deletes, apart from [its notes](full_disk).
+    fn only_deletes(&self, db: &Db) -> bool {
         let parsed = match self.parse() {
             Some(Parsed::Drop(_)) => return true,
             Some(parsed) => parsed,
             None => return false,
         };
-        parsed.into_batch().is_some_and(|(_, batch)| {
-            batch.operations().all(|operation| {
-                let kind = operation.map(|operation| operation.kind);
-                matches!(kind, Ok(Kind::Delete | Kind::RangeDelete))
-            })
-        })
+        parsed
+            .into_batch()
+            .is_some_and(|(_, batch)| full_disk::accepts(db, batch))
     }
 }
 

@@ -53,10 +53,10 @@
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `planted`, `tasks`, `sim_control`,
 //! `cancellation`, `task_report`, `batching`, `time`, `clock_offset`, `codec`, `wire`, `types`, `log_retention`,
-//! `outcome`, `request_id`, `receipts`, `observation`, `condition_keys`, `index_marks`, `shard`, `command`, `history`,
-//! `digest`, `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`, `version_gap`,
-//! `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`,
-//! `raft::patience`, `raft::log`, `raft::machine`, `raft::learners`, `raft::net`, `replicator`, `node`.
+//! `outcome`, `request_id`, `receipts`, `observation`, `condition_keys`, `index_marks`, `shard`, `full_disk`,
+//! `command`, `history`, `digest`, `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`,
+//! `version_gap`, `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`,
+//! `raft::errors`, `raft::patience`, `raft::log`, `raft::machine`, `raft::learners`, `raft::net`, `replicator`, `node`.
 
 #![deny(missing_docs)]
 
@@ -73,6 +73,7 @@ mod condition_keys;
 pub mod data_dir;
 pub mod digest;
 pub mod error;
+pub mod full_disk;
 pub mod history;
 pub mod index_marks;
 mod log_retention;

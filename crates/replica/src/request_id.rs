@@ -15,6 +15,9 @@ use parking_lot::Mutex;
 use crate::planted::{self, Bug};
 use crate::wire::Wire;
 
+/// The system namespace of cached replies.
+pub const REPLY_NAMESPACE: &str = "\u{1}answers";
+
 /// The unique ID of one try of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId {

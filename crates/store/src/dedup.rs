@@ -13,10 +13,8 @@
 use firn_replica::tasks;
 use tokio::runtime::Handle;
 
-pub use firn_replica::request_id::{OnCancel, RequestId, RequestStatus, Slots};
+pub use firn_replica::request_id::{OnCancel, REPLY_NAMESPACE, RequestId, RequestStatus, Slots};
 
-/// The system namespace of cached replies.
-pub const REPLY_NAMESPACE: &str = "\u{1}answers";
 /// The format version from which all nodes support deduplication.
 pub const FORMAT_VERSION: u16 = 3;
 /// TTL of a cached reply, in milliseconds. It far exceeds any timeout and the time that a request can be in flight.

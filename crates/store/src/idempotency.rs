@@ -186,6 +186,19 @@ impl StoredResult {
     }
 }
 
+/// The error for a request with an idempotency key that adds no data.
+///
+/// A full disk takes a [small result beside deletes](firn_replica::full_disk), but no large one, none by itself, and
+/// perhaps not the first. Clients send a request again without its key if that is `unsupported`.
+pub fn explain_full_disk(error: Error) -> Error {
+    if error.code != Code::DiskFull {
+        return error;
+    }
+    let detail = "the disk is full, so the result for this idempotency key cannot be stored; nothing was written. \
+                  If the request only deletes keys, send it without one";
+    Error::new(Code::Unsupported, detail)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -82,7 +82,9 @@ impl PendingWrite {
     /// Whether the full disk of this database accepts the writes.
     pub(super) fn fits_full_disk(&self, db: &Db) -> bool {
         let users = db.namespace(USERS_NAMESPACE).ok().map(|users| users.id());
-        self.writes.iter().all(|write| write.fits_full_disk(users))
+        self.writes
+            .iter()
+            .all(|write| write.fits_full_disk(db, users))
     }
 }
 

@@ -11,7 +11,7 @@ use firn_io::nowait::NoWait;
 use firn_replica::command::MAX_REQUIREMENTS;
 use firn_replica::index_marks::Coverage;
 use firn_replica::shard::{Blocker, Span};
-use firn_replica::{DiskHealth, Write};
+use firn_replica::{DiskHealth, Write, full_disk};
 use parking_lot::RwLock;
 
 use super::batch::Batch;
@@ -286,16 +286,50 @@ fn submit_marked(
 ) -> Result<firn_engine::Ticket> {
     let is_synced = mode.durability == Durability::Sync && !batch.is_empty();
     let coverage = marking.read();
-    let ticket = if coverage.ignores(db, &batch.0, mode.is_optimistic) {
-        submit_as_it_is(db, batch, &mode)?
-    } else {
-        submit_with_marks(db, &coverage, batch, &mode)?
+    let ticket = match submit_covered(db, &coverage, batch, &mode) {
+        Ok(ticket) => ticket,
+        Err(error) => retry_in_reserve(db, &coverage, batch, &mode, error)?,
     };
     drop(coverage);
     if is_synced {
         last_sync.fetch_max(ticket.commit().last.0, Ordering::Release);
     }
     Ok(ticket)
+}
+
+#[inline(always)]
+fn submit_covered(
+    db: &Db,
+    coverage: &Coverage,
+    batch: &mut Batch,
+    mode: &WriteMode,
+) -> firn_engine::Result<firn_engine::Ticket> {
+    if coverage.ignores(db, &batch.0, mode.is_optimistic) {
+        submit_as_it_is(db, batch, mode)
+    } else {
+        submit_with_marks(db, coverage, batch, mode)
+    }
+}
+
+/// Submits deletes again that a full disk has refused for [their notes](full_disk). Returns any other `error`.
+#[cold]
+fn retry_in_reserve(
+    db: &Db,
+    coverage: &Coverage,
+    batch: &mut Batch,
+    mode: &WriteMode,
+    error: firn_engine::Error,
+) -> firn_engine::Result<firn_engine::Ticket> {
+    let is_full = matches!(error, firn_engine::Error::DiskFull(_));
+    if !is_full
+        || !batch
+            .reader()
+            .is_some_and(|reader| full_disk::accepts(db, reader))
+    {
+        return Err(error);
+    }
+    batch.0.allow_on_full_disk();
+    submit_covered(db, coverage, batch, mode)
 }
 
 #[inline]

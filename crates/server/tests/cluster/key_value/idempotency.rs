@@ -1,13 +1,17 @@
 //! A write with an idempotency key is applied once, and each repeat gets its first result.
 
 use firn_api::limits::IDEMPOTENCY_WINDOW_MS;
+use firn_io::fs::fault::{Fault, FaultFs, OpKind, Rule};
+use firn_io::fs::mem::MemFs;
 use firn_server::grpc::proto::batch_request::{Increment, Op, op};
 use firn_server::grpc::proto::{BatchRequest, BatchResponse};
 use firn_testkit::grpc::Rpc;
 use firn_testkit::server::{Running, Store, basic};
+use firn_testkit::wait::eventually;
 use futures_util::future::join_all;
 use prost::Message;
 use serde_json::json;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::batches::{Node, single_server};
@@ -269,4 +273,96 @@ async fn large_replies_take_at_most_a_quarter_of_a_limited_store() {
             .status,
         204
     );
+}
+
+/// The method, the target and the body of each kind of delete, and the key that it deletes.
+#[rustfmt::skip]
+const DELETES: [(&str, &str, &str, &str); 10] = [
+    ("DELETE", "/v1/keys/a", "", "a"),
+    ("DELETE", "/v1/range?start=z", "", "z"),
+    ("POST", "/v1/batch", r#"{"ops":[{"op":"delete","key":"b","if_exists":true}]}"#, "b"),
+    ("POST", "/v1/batch", r#"{"ops":[{"op":"get","key":"c"},{"op":"delete","key":"c"}]}"#, "c"),
+    ("POST", "/v1/command", r#"["DEL","d"]"#, "d"),
+    ("POST", "/v1/command", r#"["GETDEL","e"]"#, "e"),
+    ("POST", "/v1/command", r#"[["GET","f"],["UNLINK","f"]]"#, "f"),
+    ("POST", "/v1/command", r#"["EVAL","return redis.call('del',KEYS[1])",1,"g"]"#, "g"),
+    ("POST", "/v1/command", r#"["DEL","hash"]"#, "hash"),
+    ("POST", "/v1/command", r#"["FLUSHDB"]"#, "last"),
+];
+
+async fn check_deletes_on_full_disk(node: Node<'_>, fill_disk: &dyn Fn()) {
+    let command = async |headers: &[(&str, &str)], words: serde_json::Value| {
+        node.send("POST", "/v1/command", headers, &words.to_string())
+            .await
+    };
+    let large = "x".repeat(10_000);
+    let mut writes = Vec::from(DELETES.map(|(.., key)| json!(["SET", key, "v"])));
+    writes.extend([
+        json!(["DEL", "hash"]),
+        json!(["HSET", "hash", "f", large]),
+        json!(["SET", "large", large]),
+    ]);
+    assert_eq!(command(&[(KEY, "fill")], json!(writes)).await.status, 200);
+    eventually("the disk is full", async || {
+        fill_disk();
+        node.send("PUT", "/v1/keys/n", &[], "v").await.status == 507
+    })
+    .await;
+    fill_disk();
+    for words in [json!(["GETDEL", "large"]), json!(["DEL", "absent"])] {
+        command(&[(KEY, "no room")], words)
+            .await
+            .problem(409, "unsupported");
+    }
+    for words in [json!(["DEL", "large"]), json!(["DEL", "absent"])] {
+        let reply = command(&[], words).await;
+        assert_eq!(reply.status, 200, "{}", reply.text());
+    }
+    for (method, target, body, key) in DELETES {
+        fill_disk();
+        let mixed = json!([["DEL", key], ["SET", "n", "v"]]);
+        command(&[(KEY, "mixed")], mixed)
+            .await
+            .problem(507, "disk_full");
+        let first = node.send(method, target, &[(KEY, key)], body).await;
+        assert!(first.status < 300, "{key}: {}", first.text());
+        let repeat = node.send(method, target, &[(KEY, key)], body).await;
+        assert_eq!((repeat.status, repeat.text()), (first.status, first.text()));
+        assert_eq!(node.0.get(node.1, key).await, None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_disk_applies_each_kind_of_delete_once() {
+    let mut store = single_server().await;
+    store.stop_node((0, 0)).await;
+    let env = &mut store.shards[0][0].env;
+    let disk = FaultFs::new(Arc::clone(&env.fs), 1);
+    env.fs = Arc::new(disk.clone());
+    store.start_node((0, 0)).await;
+    let db = store.core((0, 0)).store().engine().clone();
+    let fill_disk = || {
+        if !db.stats().disk_full {
+            disk.add_rule(Rule::new(Fault::NoSpace).on(OpKind::Create));
+            assert!(db.flush().is_err());
+        }
+    };
+    check_deletes_on_full_disk(Node(&store, (0, 0)), &fill_disk).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_disks_apply_each_kind_of_delete_once_through_a_follower() {
+    let mut store = Store::three_stopped_nodes(|config| config.cluster_log_bytes = 16 << 20);
+    let disks = [(); 3].map(|()| MemFs::new());
+    for (node, disk) in store.shards[0].iter_mut().zip(&disks) {
+        node.env.fs = Arc::new(disk.clone());
+    }
+    store.start_shard(0).await;
+    // A node with a full disk deletes its ballast, and would recover with that space.
+    let fill_disks = || {
+        disks
+            .iter()
+            .for_each(|disk| disk.set_capacity(disk.used_bytes() + (64 << 10)))
+    };
+    check_deletes_on_full_disk(Node(&store, store.follower(0).await), &fill_disks).await;
 }

@@ -26,7 +26,7 @@ use firn_replica::transport::BoxFuture;
 use firn_replica::wire::{Reader, Wire};
 use firn_store::backend::{Consistency, ScopedNamespace};
 use firn_store::error::{Error, Result};
-use firn_store::idempotency::{IdempotencyKey, ResultSlot, StoredResult};
+use firn_store::idempotency::{IdempotencyKey, ResultSlot, StoredResult, explain_full_disk};
 use firn_store::range::Range;
 
 use crate::request::batch::plain::NewResult;
@@ -122,7 +122,10 @@ impl Service {
                 let done = self
                     .apply_once(&batch, namespaces, row_key, durability)
                     .await;
-                return done.map_err(|error| explain_full_disk(&batch, error));
+                if batch.ops.iter().any(|op| op.action.adds_data()) {
+                    return done;
+                }
+                return done.map_err(explain_full_disk);
             }
             batch.require_room(self.redis())?;
             if batch.is_plain() {
@@ -340,15 +343,4 @@ impl Service {
         };
         Box::pin(self.apply_one(namespace, op, durability, key))
     }
-}
-
-/// A full disk accepts deletes, but not their result.
-fn explain_full_disk(batch: &KvBatch, error: Error) -> Error {
-    let only_deletes = batch.is_plain() && !batch.ops.iter().any(|op| op.action.adds_data());
-    if error.code != Code::DiskFull || !only_deletes {
-        return error;
-    }
-    let detail = "the disk is full, so the result for an idempotency key cannot be stored; nothing was written. \
-                  Send the delete without one";
-    Error::new(Code::Unsupported, detail)
 }

@@ -16,7 +16,7 @@ use firn_replica::transport::BoxFuture;
 use firn_replica::wire::Wire;
 use firn_store::access::Right;
 use firn_store::error::{Error, Result, unacknowledged};
-use firn_store::idempotency::{IdempotencyKey, RequestHash, ResultSlot};
+use firn_store::idempotency::{IdempotencyKey, RequestHash, ResultSlot, explain_full_disk};
 
 use crate::service::Service;
 
@@ -143,17 +143,33 @@ impl Service {
                 self.store()
                     .namespace_to_write(self.caller(), namespace)
                     .await?;
-                self.result_rows().await?;
                 let first_key = request.keys().next().unwrap_or_default();
                 request.result_slot = Some(Arc::new(ResultSlot {
                     row_key: key.row_key(self.caller(), namespace, first_key),
                     request: hash_of(commands),
                 }));
-            } else {
-                request.require_room(self.redis())?;
+                return self.replies_once(request).await;
             }
+            request.require_room(self.redis())?;
             self.replies_to(request).await
         })
+    }
+
+    /// Runs a request that has an idempotency key.
+    async fn replies_once(&self, request: CommandRequest) -> Result<Vec<Reply>> {
+        let adds_data = request
+            .commands
+            .commands()
+            .any(|(command, _)| command.is_some_and(|it| it.is("denyoom")));
+        let explain = |error| {
+            if adds_data {
+                error
+            } else {
+                explain_full_disk(error)
+            }
+        };
+        self.result_rows().await.map_err(explain)?;
+        self.replies_to(request).await.map_err(explain)
     }
 
     /// Runs a request, and publishes its events before it returns.
