@@ -58,6 +58,11 @@ impl<'a> Matcher<'a> {
         }
     }
 
+    /// The words of the document, which is split only once.
+    pub(crate) fn tokens(&self) -> &[Token<'a>] {
+        self.tokens.get_or_init(|| self.document.tokens().collect())
+    }
+
     fn spend(&self, comparisons: usize) -> Result<()> {
         self.corpus.spend(1 + comparisons / COMPARISONS_PER_STEP)
     }
@@ -169,7 +174,7 @@ impl<'a> Matcher<'a> {
                 .flat_map(|at| document.values[*at].texts());
             return Ok(texts.any(<[u8]>::is_empty).then_some(0.0));
         }
-        let tokens = self.tokens.get_or_init(|| document.tokens().collect());
+        let tokens = self.tokens();
         self.corpus.spend(tokens.len())?;
         let mut frequency = None;
         for own in tokens.chunk_by(|a, b| a.attribute == b.attribute) {

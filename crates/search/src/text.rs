@@ -208,7 +208,38 @@ impl Language {
 
     /// Whether that is this stem.
     pub(crate) fn has_other_stem(self, word: &[u8], stem: &[u8]) -> bool {
-        let is_possible = word.first() == stem.first() || self.1 != Algorithm::English;
+        let is_possible = self.1 != Algorithm::English || may_have_english_stem(word, stem);
         is_possible && self.other_stem(word).as_deref() == Some(stem)
+    }
+}
+
+/// An English stem begins like its word, except for its last letter, or for two as in `dying` and `die`. That spares
+/// a search the stemming of nearly all words of a document.
+fn may_have_english_stem(word: &[u8], stem: &[u8]) -> bool {
+    let changed = if stem.ends_with(b"e") { 2 } else { 1 };
+    word.first() == stem.first() && word.starts_with(&stem[..stem.len().saturating_sub(changed)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shortcut_for_english_misses_no_stem() {
+        let roots =
+            "d l t y sk cr hop hopp luxuri possi gener id gent ear ug on sing say caf\u{e9} o'n";
+        let endings = " s 's sses ied ies eed eedly ed edly ing ingly y at bl iz tional enc anc abl entl izer ization \
+                       ational ation ator alism alit all fulness ousl ousness iveness ivit bilit log full lessl l \
+                       alize icate icit ical ful ness ative ement ion e";
+        for root in roots.split(' ') {
+            for first in endings.split(' ') {
+                for last in ["", "s", "y", "ies", "ed", "ing", "ying", "ly", "ness"] {
+                    let word = [root, first, last].concat();
+                    let stem = Language::ENGLISH.stem(word.as_bytes());
+                    assert!(may_have_english_stem(word.as_bytes(), &stem), "{word}");
+                }
+            }
+        }
+        assert!(!may_have_english_stem(b"seas", b"sky"));
     }
 }

@@ -259,6 +259,7 @@ async fn maintain_indexes(core: Core, mut phase: watch::Receiver<Phase>, task: T
     let mut delay = MIN_PAUSE;
     let mut kept = None;
     let pace = &core.redis().index_pace;
+    pace.attach_task();
     loop {
         tokio::select! {
             biased;

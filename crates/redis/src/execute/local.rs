@@ -67,7 +67,7 @@ fn waits_for_reclaimer(request: &CommandRequest) -> bool {
 
 impl Redis {
     /// Judges by the declared keys, in any namespace, if the request has any.
-    #[cold]
+    #[inline(never)]
     pub(crate) fn may_write_indexed_keys(&self, request: &CommandRequest) -> bool {
         let definitions = Arc::clone(&self.indexes.lock());
         let is_covered = |key| definitions.all.iter().any(|index| index.schema.covers(key));
@@ -100,13 +100,20 @@ impl Redis {
         if self.backlog.has_debt() && !origin.only_resolves && waits_for_reclaimer(request) {
             Box::pin(self.backlog.wait(origin.max_wait)).await;
         }
-        if self.index_pace.is_behind()
+        let is_paced = self.index_pace.is_on()
             && !origin.only_resolves
-            && self.may_write_indexed_keys(request)
-        {
-            self.backlog.count_delayed();
-            Box::pin(self.index_pace.wait(origin.max_wait)).await;
-        }
+            && self.may_write_indexed_keys(request);
+        let _admission = if is_paced {
+            Some(
+                Box::pin(
+                    self.index_pace
+                        .admit(request.size(), origin.max_wait, &self.backlog),
+                )
+                .await,
+            )
+        } else {
+            None
+        };
         // A scan would otherwise run twice, before and after a read barrier.
         let needs_barrier = !options.is_fresh && self.store.needs_read_barrier() && request.scans();
         if needs_barrier

@@ -11,7 +11,7 @@
 //! | `rows`, `corpus` | an index and its documents in a snapshot |
 //! | `task`, `messages`, `reply` | `FT.SEARCH` and `FT.INFO`, on one store or on each shard |
 //! | `upkeep` | begins and ends generations, and indexes keys |
-//! | `pace`, `on_write` | keep writers from outrunning it |
+//! | `pace`, `on_write` | keep writers from outrunning it, and searches from doing its work |
 //! | `dropping` | spares it the indexes that are being dropped |
 //! | `verify` | compares indexes with their documents |
 //! | `legacy` | the indexes of format version 8 |
@@ -48,8 +48,9 @@ mod verify;
 
 pub use corpus::{Source, Unfinished};
 pub use messages::{Answer, Outcome, Phase};
+pub use pace::Admission;
 pub use task::{AskShards, Task};
-pub use upkeep::{Upkeep, has_backlog};
+pub use upkeep::{Upkeep, has_legacy_backlog};
 pub use verify::verify;
 
 #[cfg(test)]

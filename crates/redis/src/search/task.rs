@@ -13,6 +13,7 @@ use firn_store::Store;
 use firn_store::access::Right;
 use firn_store::error::{Error, Result};
 use firn_store::limits::check_reply_bytes;
+use tokio::runtime::Handle;
 
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
@@ -45,7 +46,7 @@ pub struct Task {
 wire_struct!(Task { index, arguments });
 
 impl Task {
-    /// Looks up the index of a command in this node's current state. May block.
+    /// Looks up the index of a command in this node's current state, and gets it ready for a snapshot. Blocks.
     pub fn new(context: &Context, args: Args<'_>) -> Result<Self, CommandError> {
         require_some_key(&context.ns, Right::Read)?;
         let db = context.store().engine();
@@ -61,10 +62,12 @@ impl Task {
             return Err(command_error_with(format!("No such index {name}")));
         };
         index.require(&context.ns, Right::Read)?;
-        Ok(Self {
+        let task = Self {
             index: index.clone(),
             arguments,
-        })
+        };
+        task.wait_for_upkeep(context.redis())?;
+        Ok(task)
     }
 
     /// The name of the namespace with the documents.
@@ -82,6 +85,18 @@ impl Task {
         let words = slices(&self.arguments);
         let request = (!words.is_empty()).then(|| Request::parse(&self.index.schema, &words));
         work(request.transpose().map_err(error_of)?.as_ref())
+    }
+
+    /// Lets the upkeep of this node catch up, if a search would otherwise do much of its work again. Blocks,
+    /// for at most half of the search's time limit.
+    fn wait_for_upkeep(&self, redis: &Redis) -> Result<()> {
+        let pace = &redis.index_pace;
+        if pace.holds_searches()
+            && let Some(timeout) = self.with_request(|request| Ok(request.map(|it| it.timeout)))?
+        {
+            Handle::current().block_on(pace.wait_to_search(timeout / 2));
+        }
+        Ok(())
     }
 
     fn summarize(&self, redis: &Arc<Redis>, source: Source<'_>) -> Result<Outcome> {

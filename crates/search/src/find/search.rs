@@ -8,7 +8,7 @@ use crate::find::in_order::{Order, OrderedScan};
 use crate::find::plan::{Matches, Plan};
 use crate::find::scores::Scorer;
 use crate::find::sets::{FIRST_STEPS, GROWTH, STEPS_PER_RECORD, Sets};
-use crate::find::suspects::Trusted;
+use crate::find::suspects::{Misses, Trusted};
 use crate::hits::{Best, Found};
 use crate::ids::IdSet;
 use crate::query::Distance;
@@ -357,11 +357,12 @@ impl Request<'_> {
             return self.find_in_legacy(corpus);
         };
         let filter = &self.query.filter;
+        let mut misses = Misses::new(corpus);
         let statistics = match share {
             _ if !self.needs_counts() => None,
             Share::Part(Some(counts)) => Some(Statistics::new(filter, counts)),
             _ => self
-                .counts(corpus)?
+                .count_and_sift(corpus, Some(&mut misses))?
                 .map(|counts| Statistics::new(filter, &counts)),
         };
         let statistics = statistics.as_ref();
@@ -379,7 +380,7 @@ impl Request<'_> {
                     results.total += results.read(key)?;
                 }
             }
-            None => self.find_all(state, share, &mut results)?,
+            None => self.find_all(state, share, &misses, &mut results)?,
         }
         let mut hits = results.best.into_hits();
         if statistics.is_some() && matches!(self.sort_key, SortKey::Attribute(_)) {
@@ -397,7 +398,13 @@ impl Request<'_> {
         })
     }
 
-    fn find_all(&self, state: &[u8], share: Share<'_>, results: &mut Results<'_>) -> Result<()> {
+    fn find_all(
+        &self,
+        state: &[u8],
+        share: Share<'_>,
+        misses: &Misses<'_>,
+        results: &mut Results<'_>,
+    ) -> Result<()> {
         let corpus = results.corpus;
         let plan = Plan::of(&self.query.filter, &self.query, corpus)?;
         let counted_term = counted_part(&plan).as_term();
@@ -406,7 +413,9 @@ impl Request<'_> {
             if let Some((term, record)) = counted_term.as_ref().zip(record) {
                 hidden_entries += u64::from(record.terms.contains_key(term));
             }
-            results.total += results.read(key)?;
+            if !misses.contains(key) {
+                results.total += results.read(key)?;
+            }
             Ok(())
         })?;
         let sets = Sets {

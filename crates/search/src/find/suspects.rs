@@ -3,7 +3,9 @@
 //! A suspect is read, unless it is known to be *gone*. Millions can expire or be deleted at once, so each of those
 //! costs only one step of a scan.
 
-use crate::corpus::Corpus;
+use std::collections::BTreeSet;
+
+use crate::corpus::{Charge, Corpus};
 use crate::cursors::{Cursor, set_to_successor};
 use crate::document::Document;
 use crate::error::{Error, Result};
@@ -12,7 +14,7 @@ use crate::find::text::TextReader;
 use crate::hits::Summary;
 use crate::ids::IdSet;
 use crate::legacy;
-use crate::matching::is_word;
+use crate::matching::{Matcher, is_word};
 use crate::query::Text;
 use crate::request::Request;
 use crate::schema::Schema;
@@ -23,6 +25,43 @@ use crate::stored::{QUEUES, State};
 use crate::terms::{DEADLINE, INVALID, NUMBER_BYTES, OVERSIZED, first_number};
 
 type VisitSuspect<'a> = &'a mut dyn FnMut(&[u8], Option<&Record>) -> Result<()>;
+
+/// The suspects that were split into words to count those, and that do not match. They need no second look.
+pub(super) struct Misses<'a> {
+    keys: BTreeSet<Box<[u8]>>,
+    bytes: usize,
+    charge: Charge<'a>,
+}
+
+impl<'a> Misses<'a> {
+    /// A document with fewer words is not worth the memory.
+    const MIN_WORDS: usize = if cfg!(test) { 2 } else { 64 };
+    const MAX_BYTES: usize = 128 << 10;
+    /// The memory of a key, besides its bytes.
+    const KEY_OVERHEAD_BYTES: usize = 48;
+
+    pub(super) fn new(corpus: &'a dyn Corpus) -> Self {
+        Self {
+            keys: BTreeSet::new(),
+            bytes: 0,
+            charge: Charge::new(corpus),
+        }
+    }
+
+    fn takes(&self, words: usize) -> bool {
+        words >= Self::MIN_WORDS && self.bytes < Self::MAX_BYTES
+    }
+
+    fn insert(&mut self, key: &[u8]) -> Result<()> {
+        self.bytes += key.len() + Self::KEY_OVERHEAD_BYTES;
+        self.keys.insert(key.into());
+        self.charge.raise(self.bytes)
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.keys.contains(key)
+    }
+}
 
 /// An index without the records of its suspects.
 pub(super) struct Trusted<'a> {
@@ -212,6 +251,15 @@ pub fn summarize(schema: &Schema, corpus: &dyn Corpus) -> Result<Summary> {
 impl Request<'_> {
     /// Counts what the scores depend on. `None` for an index of format version 8, which can only estimate that.
     pub fn counts(&self, corpus: &dyn Corpus) -> Result<Option<Counts>> {
+        self.count_and_sift(corpus, None)
+    }
+
+    /// Like [`Request::counts`], and records the suspects that do not match.
+    pub(super) fn count_and_sift(
+        &self,
+        corpus: &dyn Corpus,
+        mut misses: Option<&mut Misses<'_>>,
+    ) -> Result<Option<Counts>> {
         let Some(state) = corpus.state() else {
             return Ok(None);
         };
@@ -230,7 +278,14 @@ impl Request<'_> {
             if !document.is_valid() {
                 return Ok(());
             }
-            let tokens: Vec<_> = document.tokens().collect();
+            let matcher = Matcher::new(&self.query, None, corpus, &document);
+            let tokens = matcher.tokens();
+            if let Some(misses) = &mut misses
+                && misses.takes(tokens.len())
+                && matcher.score(&self.query.filter)?.is_none()
+            {
+                misses.insert(key)?;
+            }
             counts.documents += 1;
             counts.words += tokens.len() as u64;
             for (word, having) in words.iter().zip(&mut counts.having) {

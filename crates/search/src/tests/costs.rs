@@ -178,3 +178,17 @@ fn a_document_with_too_many_terms_has_one_entry_and_is_still_found() {
         assert_eq!(index.keys("@a:{w2000}", ""), "");
     }
 }
+
+#[test]
+fn a_marked_text_that_does_not_match_is_read_once() {
+    let mut index = Index::new("SCHEMA t TEXT");
+    for number in 0..20 {
+        index.write(
+            &format!("{number}"),
+            hash(&[("t", b"deep blue sea".to_vec())]),
+            Some(1),
+        );
+    }
+    assert_eq!(index.search("sky", "DIALECT 2", b"").unwrap().total, 0);
+    assert_eq!(index.reads.get(), 20);
+}

@@ -64,9 +64,8 @@ impl Proposal for StepCall {
             return committer.propose_write(write_of(&mut batch)).await;
         }
         let deadline = committer.members.receiver_deadline();
-        committer
-            .redis
-            .wait_for_reclaimer(&self.part.put_subkeys())
+        let _admission = committer
+            .wait_for_background_work(&self.part, batch.encoded_len())
             .await;
         loop {
             let blocker = committer.blocker_of(&mut batch)?;

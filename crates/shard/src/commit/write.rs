@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Commit, Durability};
+use firn_redis::search::Admission;
 use firn_replica::Outcome;
 use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{
@@ -72,19 +73,40 @@ impl Proposal for WriteCall {
         }
         // A leader that loses the lead leaves it to the sender to try again.
         let is_leader_only = backend.is_leader();
-        let mut batch = Some(committer.router.batch_of(&self.part).await?);
+        let batch = committer.router.batch_of(&self.part).await?;
         let deadline = committer.members.receiver_deadline();
-        committer
-            .redis
-            .wait_for_reclaimer(&self.part.put_subkeys())
+        let _admission = committer
+            .wait_for_background_work(&self.part, batch.encoded_len())
             .await;
         committer
-            .write_owned(&mut batch, deadline, is_leader_only, id)
+            .write_owned(&mut Some(batch), deadline, is_leader_only, id)
             .await
     }
 }
 
 impl Committer {
+    /// Slows a part of `bytes` while the reclaimer or the indexes are behind. Keep the result until it is written.
+    pub(super) async fn wait_for_background_work(
+        &self,
+        part: &Part,
+        bytes: usize,
+    ) -> Option<Admission<'_>> {
+        let redis = &self.redis;
+        redis.wait_for_reclaimer(&part.put_subkeys()).await;
+        if !redis.index_pace.is_on()
+            || !part
+                .typed_keys()
+                .any(|(namespace, key)| redis.is_indexed(namespace, key))
+        {
+            return None;
+        }
+        Some(
+            redis
+                .wait_for_indexes(bytes, self.members.request_timeout())
+                .await,
+        )
+    }
+
     /// Whether this shard owns the keys of a batch and none is locked, so that it can be written as without shards.
     pub fn passes_fence(&self, batch: &mut Batch) -> bool {
         matches!(self.blocker_of(batch), Ok(None))

@@ -61,6 +61,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_redis::Redis;
 use firn_replica::shard::ShardId;
 use firn_store::Store;
 use firn_store::error::{Error, Result};
@@ -85,6 +86,7 @@ const MIN_BYTES_PER_MS: usize = 4 << 10;
 #[derive(Debug)]
 pub struct Mover {
     store: Arc<Store>,
+    redis: Arc<Redis>,
     stats: Arc<Stats>,
     members: Arc<Members>,
     rpc: Arc<Rpc>,
@@ -105,6 +107,7 @@ pub struct Mover {
 
 impl Mover {
     pub(crate) fn new(
+        redis: &Arc<Redis>,
         rpc: &Arc<Rpc>,
         router: &Arc<Router>,
         agreement: &Arc<Agreement>,
@@ -113,6 +116,7 @@ impl Mover {
     ) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&rpc.store),
+            redis: Arc::clone(redis),
             stats: Arc::clone(&rpc.stats),
             members: Arc::clone(&rpc.members),
             rpc: Arc::clone(rpc),

@@ -8,7 +8,7 @@ use firn_engine::batch::{BatchReader, Operation};
 use firn_engine::key::NamespaceId;
 use firn_engine::{SeqNo, WriteBatch};
 use firn_io::fs::Space;
-use firn_redis::search::has_backlog;
+use firn_redis::search::has_legacy_backlog;
 use firn_replica::shard::operations::append;
 use firn_replica::shard::{Causes, Piece, Step, results};
 use firn_replica::{Outcome, wire_struct};
@@ -27,6 +27,7 @@ const MAX_DISK_PERCENT: u64 = 85;
 /// Ample space is this much, and at least the size of the shard's data. Quotas and reserved blocks count as used, so a
 /// large disk can look full although a compaction of everything would fit.
 const AMPLE_BYTES: u64 = 4 << 30;
+const STILL_INDEXING: &str = "it is still indexing the keys that have arrived";
 
 call! {
     /// Asks a shard whether it can take pieces. It first ends a piece that an earlier try has left behind.
@@ -71,10 +72,13 @@ impl Serve for ProbeCall {
             return Err(Error::new(Code::KeyLocked, detail));
         }
         let blocking = mover.clone();
-        let obstacle = mover
+        let mut obstacle = mover
             .store
             .blocking(move || Ok(blocking.move_obstacle()))
             .await?;
+        if obstacle.is_none() && !mover.redis.index_pace.wait_to_move().await {
+            obstacle = Some(STILL_INDEXING.to_owned());
+        }
         Ok(ProbeReply {
             after_ms: (mover.store.clock().monotonic() - began).as_millis() as u64,
             time_ms: mover.store.time_ms(),
@@ -190,8 +194,8 @@ impl Mover {
             Some(format!(
                 "its disk is more than {MAX_DISK_PERCENT} % full; free some space"
             ))
-        } else if has_backlog(&self.store).unwrap_or(false) {
-            Some("it is still indexing the keys that have arrived".to_owned())
+        } else if has_legacy_backlog(&self.redis).unwrap_or(false) {
+            Some(STILL_INDEXING.to_owned())
         } else {
             (self.gate.get()?.0)()
         }

@@ -28,6 +28,9 @@ const LEASE: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the target is asked whether it can take pieces.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A piece with indexed keys has at most this size, because searches read it until the target has indexed it. The
+/// target is asked again after half as much, and answers once it has caught up.
+const MAX_INDEXED_BYTES: u64 = 1 << 20;
 /// How often a pausing loop looks at its lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a piece should be frozen.
@@ -235,6 +238,7 @@ impl Sender {
         let mover = self.mover.clone();
         let starved = &mover.stats.starved_writes;
         let mut next_probe = Duration::ZERO;
+        let mut indexed_bytes = 0;
         let mut courtesy = Duration::ZERO;
         let mut starved_before = starved.get();
         loop {
@@ -260,7 +264,8 @@ impl Sender {
                 sleep(rest.min(POLL_INTERVAL)).await;
                 continue;
             }
-            if now >= next_probe {
+            if now >= next_probe || indexed_bytes >= MAX_INDEXED_BYTES / 2 {
+                indexed_bytes = 0;
                 if let Some(reason) = self.probe().await? {
                     // The writes to a large collection are not followed meanwhile, which is not its fault.
                     self.large.overtaken = None;
@@ -293,6 +298,9 @@ impl Sender {
                 epoch: epoch + 1,
             };
             let moved = self.send_piece(&piece).await?;
+            if mover.redis.has_index_in(keys.name(), &piece.span) {
+                indexed_bytes += moved.progress.bytes;
+            }
             // A write over the boundary needs it to stand still while it is split and prepared.
             let starved_earlier = std::mem::replace(&mut starved_before, starved.get());
             courtesy = if starved_before > starved_earlier {
@@ -367,12 +375,17 @@ impl Sender {
     async fn choose_piece(&self, rest: Span) -> Result<NextPiece> {
         let mover = &self.mover;
         let (view, keys) = self.order.namespace.find(&mover.members)?;
+        let namespace = keys.name().to_owned();
+        let redis = Arc::clone(&mover.redis);
         let source = Source::new(view, keys, mover.move_options().largest_move)?;
         let bytes = self.state(|sending| sending.piece_bytes);
         let bytes = bytes.min(self.largest_step());
         let staged = self.large.staged_key().map(<[u8]>::to_vec);
         let choose = move || {
-            let piece = source.first_piece(&rest, bytes, staged.as_deref())?;
+            let mut piece = source.first_piece(&rest, bytes, staged.as_deref())?;
+            if bytes > MAX_INDEXED_BYTES && redis.has_index_in(&namespace, &piece.span) {
+                piece = source.first_piece(&rest, MAX_INDEXED_BYTES, staged.as_deref())?;
+            }
             source.limit_results(piece, bytes)
         };
         mover.store.blocking(choose).await

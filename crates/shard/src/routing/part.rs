@@ -105,6 +105,18 @@ impl Part {
         subkeys
     }
 
+    /// The namespaces and the keys that get a typed value.
+    pub(crate) fn typed_keys(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        let typed = self
+            .operations
+            .iter()
+            .filter(|operation| operation.kind().is_some_and(Kind::is_typed));
+        typed.filter_map(|operation| {
+            let namespace = self.namespaces.get(operation.namespace as usize)?;
+            Some((namespace.as_str(), &operation.key[..]))
+        })
+    }
+
     fn index_of(&mut self, namespace: &str) -> u32 {
         let known = self.namespaces.iter().rposition(|name| name == namespace);
         known.unwrap_or_else(|| {

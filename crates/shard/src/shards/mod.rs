@@ -104,7 +104,7 @@ impl Shards {
         let committer = Committer::new(&redis, &rpc, &router);
         let scanner = Scanner::new(&redis, &rpc, &router, &committer);
         let catalog = Catalog::new(&rpc, &agreement, &committer);
-        let mover = Mover::new(&rpc, &router, &agreement, &committer, &catalog);
+        let mover = Mover::new(&redis, &rpc, &router, &agreement, &committer, &catalog);
         let balancer = Balancer::new(&rpc, &catalog, &mover);
         let watcher = Watcher::new(&rpc, &router, &committer, &catalog);
         let admin = Admin::new(

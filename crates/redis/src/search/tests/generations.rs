@@ -265,16 +265,14 @@ async fn info_names_the_last_invalid_document() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_writers_of_indexed_keys_wait_for_the_upkeep() {
     let redis = filled(1).await;
+    redis.index_pace.attach_task();
+    settle(&redis);
     run(&redis, "HSET d1 g x").await;
     run(&redis, "HSET other g x").await;
     assert_eq!(redis.index_pace.marks(), 1);
     redis.index_pace.record_marked(10_000);
     let [indexed, other] = ["d1", "other"].map(|key| request_of(&[&["HSET", key, "g", "y"]]));
-    assert!(
-        redis.index_pace.is_behind()
-            && redis.may_write_indexed_keys(&indexed)
-            && !redis.may_write_indexed_keys(&other)
-    );
+    assert!(redis.may_write_indexed_keys(&indexed) && !redis.may_write_indexed_keys(&other));
     redis.index_pace.wanted().await;
     settle(&redis);
     assert_eq!(redis.index_pace.marks(), 0);
@@ -347,6 +345,7 @@ async fn garbage_in_an_index_shows_in_the_backlog_and_slows_its_writers() {
             settle(&redis);
             redis.store.clock().sleep(Duration::from_millis(1));
         }
+        redis.index_pace.attach_task();
         let mut upkeep = Upkeep::default();
         (0..2).for_each(|_| _ = upkeep.step(&redis).unwrap());
         redis.store.clock().sleep(WAIT);

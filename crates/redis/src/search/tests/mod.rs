@@ -3,6 +3,7 @@
 mod generations;
 mod legacy;
 mod model;
+mod pace;
 
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::key::NamespaceId;
-use firn_engine::{Condition, Durability, Namespace, ScanOptions, SeqNo};
+use firn_engine::{Condition, Durability, Namespace, Scan, ScanOptions, SeqNo};
 use firn_replica::index_marks::{Mark, QUEUE, version_of_row};
 use firn_replica::shard::Span;
 use firn_replica::wire::Reader;
@@ -19,6 +19,7 @@ use crate::context::Context;
 use crate::search::corpus::reader;
 use crate::search::generation::{Generation, Generations};
 use crate::search::index::Index;
+use crate::search::pace::{MAX_MARKS, MAX_TURNS_LEFT};
 use crate::search::rows::{Allowance, StoredRows, error_of};
 use crate::search::upkeep::lag::Work;
 use crate::search::upkeep::turn::Turn;
@@ -46,6 +47,31 @@ pub(super) struct Report {
     pub(super) work: Work,
     /// If nothing was to do: the first deadline, in Unix milliseconds.
     pub(super) idle_until_ms: Option<u64>,
+}
+
+/// What a turn has taken from the queue of marks. The fields are those of [`Work`].
+#[derive(Default)]
+struct Dequeued {
+    taken: usize,
+    first_mark_left: Option<SeqNo>,
+    documents_left: usize,
+}
+
+/// Counts the documents among about `max_marks` marks, from this offset in the current row of the queue.
+fn count_documents(queue: &mut Scan, mut offset: usize, max_marks: usize) -> Result<usize> {
+    let mut marks = 0;
+    let mut documents = 0;
+    loop {
+        let mut row = Reader::new(&queue.value()[offset..]);
+        while let Some((_, mark)) = Mark::read(&mut row) {
+            marks += 1;
+            documents += usize::from(matches!(mark, Mark::Typed(_)));
+        }
+        if marks >= max_marks || !queue.next()? {
+            return Ok(documents);
+        }
+        offset = 0;
+    }
 }
 
 /// A generation, and what it is read with.
@@ -303,8 +329,7 @@ impl Indexer<'_> {
         Ok(())
     }
 
-    /// Returns the number of marks that it has taken from the queue, and the version of the first that it has left.
-    fn index_marked(&mut self, drafts: &mut [Draft<'_>]) -> Result<(usize, Option<SeqNo>)> {
+    fn index_marked(&mut self, drafts: &mut [Draft<'_>]) -> Result<Dequeued> {
         self.begin_stage();
         let entries = &self.turn.entries;
         let mut seen = HashSet::<(NamespaceId, Vec<u8>)>::new();
@@ -318,8 +343,14 @@ impl Indexer<'_> {
             let mut row = Reader::new(scan.value());
             while !row.is_empty() {
                 if !self.takes_key() {
+                    let offset = scan.value().len() - row.remaining();
                     self.batch.put(entries, scan.key(), row.rest(), None)?;
-                    return Ok((taken, Some(version_of_row(scan.key()))));
+                    let max_marks = MAX_MARKS.max((MAX_TURNS_LEFT + 1) * taken);
+                    return Ok(Dequeued {
+                        taken,
+                        first_mark_left: Some(version_of_row(scan.key())),
+                        documents_left: count_documents(&mut scan, offset, max_marks)?,
+                    });
                 }
                 let Some((namespace, mark)) = Mark::read(&mut row) else {
                     drafts.iter_mut().for_each(|draft| draft.writer = None);
@@ -342,7 +373,10 @@ impl Indexer<'_> {
             self.allowance.allocate(KEY_OVERHEAD_BYTES)?;
             self.batch.delete(entries, scan.key())?;
         }
-        Ok((taken, None))
+        Ok(Dequeued {
+            taken,
+            ..Dequeued::default()
+        })
     }
 
     /// Adds the changes of a generation to the batch and to `all`. Returns its first deadline.
@@ -459,7 +493,11 @@ impl Turn<'_> {
         let has_spans_left = drafts
             .iter()
             .any(|it| it.next.is_built && !it.next.ready_spans(self.view).is_empty());
-        let (taken, first_mark_left) = indexer.index_marked(&mut drafts)?;
+        let Dequeued {
+            taken,
+            first_mark_left,
+            documents_left,
+        } = indexer.index_marked(&mut drafts)?;
         indexer.delete_expired(&indexer.expired)?;
         indexer.reader = None;
         indexer.begin_stage();
@@ -477,6 +515,7 @@ impl Turn<'_> {
                 expired_since_ms: (!has_removed_all).then_some(first_ms),
                 has_spans_left,
                 first_mark_left,
+                documents_left,
             },
             idle_until_ms: None,
         };

@@ -18,6 +18,8 @@ pub(super) struct Work {
     /// Whether a complete generation has deleted or moved ranges left.
     pub(super) has_spans_left: bool,
     pub(super) first_mark_left: Option<SeqNo>,
+    /// The marks of documents among those of the next few turns.
+    pub(super) documents_left: usize,
 }
 
 /// Since when each kind of work has waited, in Unix milliseconds.

@@ -1,4 +1,4 @@
-//! The background work of indexes, in small steps. In a cluster the leader does it. No search waits for it.
+//! The background work of indexes, in small steps. In a cluster the leader does it.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -18,20 +18,20 @@ use firn_api::code::Code;
 use firn_engine::{ScanOptions, SeqNo, formats};
 use firn_replica::index_marks::{ENTRIES, MARK, QUEUE};
 use firn_replica::shard::SpanMap;
-use firn_store::Store;
 use firn_store::backend::find_namespace;
 use firn_store::error::Result;
 
-use crate::search::generation::{self, has_keys};
+use crate::search::generation::has_keys;
 use crate::search::index::span_of;
 use crate::search::legacy;
+use crate::search::pace::TurnEnd;
 use crate::search::upkeep::lag::Lag;
 use crate::search::upkeep::turn::{Setting, Turn};
 use crate::state::Redis;
 use crate::storage::view::View;
 
-/// A shard with more unindexed keys takes none from others, because each search reads them all.
-const MAX_BACKLOG_KEYS: usize = 20_000;
+/// A shard with more legacy marks takes none from others, because each search reads them all.
+const MAX_LEGACY_MARKS: usize = 20_000;
 /// The queue of marks is measured once so many turns in a row have not emptied it.
 const MAX_TURNS_BEHIND: usize = if cfg!(test) { 4 } else { 1_024 };
 
@@ -76,7 +76,7 @@ impl Upkeep {
     fn try_step(&mut self, redis: &Arc<Redis>) -> Result<bool> {
         let entries = redis.store.create_system_namespace(ENTRIES)?;
         let pace = &redis.index_pace;
-        let marks_before = pace.marks();
+        let start = pace.begin_turn();
         let Some(view) = View::of(&redis.store) else {
             return Ok(false);
         };
@@ -102,7 +102,7 @@ impl Upkeep {
                     .next()?)
         {
             self.rest = Some(Rest { version, ..rest });
-            pace.record_indexed(marks_before);
+            pace.end_turn(start, TurnEnd::default());
             return Ok(false);
         }
         let turn = Turn::new(redis, &view, entries, setting)?;
@@ -120,7 +120,13 @@ impl Upkeep {
         let report = turn.index(now_ms)?;
         let limit = self.lag.record(&report.work, version, now_ms);
         self.turns_behind = limit.map_or(0, |_| self.turns_behind + 1);
-        pace.record_indexed(limit.unwrap_or(marks_before));
+        let end = TurnEnd {
+            marks_taken: report.work.taken,
+            documents_left: report.work.documents_left,
+            has_spans_left: report.work.has_spans_left,
+            marks_allowed: limit,
+        };
+        pace.end_turn(start, end);
         redis.backlog.count_reclaimed(report.work.removed);
         if let Some(until_ms) = report.idle_until_ms {
             self.rest = Some(Rest {
@@ -133,37 +139,18 @@ impl Upkeep {
     }
 }
 
-/// Whether so many keys that have moved here wait to be indexed that searches suffer. Blocks.
-pub fn has_backlog(store: &Store) -> Result<bool> {
-    let Some(view) = View::of(store) else {
+/// Whether so many keys that have moved here wait for a legacy index that searches suffer. Blocks.
+pub fn has_legacy_backlog(redis: &Redis) -> Result<bool> {
+    let Some(view) = View::of(&redis.store) else {
         return Ok(false);
     };
     let Some(entries) = find_namespace(&view.db, ENTRIES)? else {
         return Ok(false);
     };
-    let namespaces = view.db.namespaces();
-    for generation in generation::read_all(&view.snapshot, &entries)?
-        .values()
-        .flatten()
-        .filter(|it| it.is_built)
-    {
-        if let Some(namespace) = namespaces
-            .iter()
-            .find(|it| Some(it.id()) == generation.namespace)
-            && has_keys(
-                &view.snapshot,
-                namespace,
-                &generation.ready_spans(&view),
-                MAX_BACKLOG_KEYS,
-            )?
-        {
-            return Ok(true);
-        }
-    }
     has_keys(
         &view.snapshot,
         &entries,
         &SpanMap::of(span_of(&[MARK]), ()),
-        MAX_BACKLOG_KEYS,
+        MAX_LEGACY_MARKS,
     )
 }
