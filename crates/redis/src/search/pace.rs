@@ -17,11 +17,13 @@
 //!    that removes a document.
 
 use std::pin::{Pin, pin};
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -139,7 +141,8 @@ impl State {
 #[derive(Debug, Default)]
 pub struct Pace {
     is_on: AtomicBool,
-    has_task: AtomicBool,
+    /// That of the task that runs the upkeep.
+    runtime: OnceLock<Handle>,
     state: Mutex<State>,
     large_writes: tokio::sync::Mutex<()>,
     wanted: Notify,
@@ -167,9 +170,9 @@ impl Drop for Admission<'_> {
 }
 
 impl Pace {
-    /// Declares that a task runs the upkeep whenever it is [wanted](Self::wanted). Until then nobody waits.
+    /// Declares that this task runs the upkeep whenever it is [wanted](Self::wanted). Until then nobody waits.
     pub fn attach_task(&self) {
-        self.has_task.store(true, Relaxed);
+        self.runtime.get_or_init(Handle::current);
     }
 
     /// Whether this server has generations of indexes, and its upkeep can work.
@@ -186,7 +189,7 @@ impl Pace {
     }
 
     pub(super) fn turn_on(&self) {
-        self.is_on.store(self.has_task.load(Relaxed), Relaxed);
+        self.is_on.store(self.runtime.get().is_some(), Relaxed);
     }
 
     #[cfg(test)]
@@ -307,6 +310,13 @@ impl Pace {
 
     pub(super) fn holds_searches(&self) -> bool {
         self.is_on() && self.state.lock().holds_searches()
+    }
+
+    /// Like [`Pace::wait_to_search`], on the blocking pool.
+    pub(super) fn block_to_search(&self, limit: Duration) {
+        if let Some(runtime) = self.runtime.get() {
+            runtime.block_on(self.wait_to_search(limit));
+        }
     }
 
     /// Waits up to `limit` until a search would read few documents that are not indexed.

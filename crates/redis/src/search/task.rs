@@ -13,7 +13,6 @@ use firn_store::Store;
 use firn_store::access::Right;
 use firn_store::error::{Error, Result};
 use firn_store::limits::check_reply_bytes;
-use tokio::runtime::Handle;
 
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
@@ -94,7 +93,7 @@ impl Task {
         if pace.holds_searches()
             && let Some(timeout) = self.with_request(|request| Ok(request.map(|it| it.timeout)))?
         {
-            Handle::current().block_on(pace.wait_to_search(timeout / 2));
+            pace.block_to_search(timeout / 2);
         }
         Ok(())
     }
