@@ -511,6 +511,12 @@ impl WriteBatch {
         Ok(())
     }
 
+    /// Declares that the puts so far are only small notes about deletes, so that a full disk accepts the batch.
+    #[doc(hidden)]
+    pub fn count_as_deletes(&mut self) {
+        self.only_deletes = true;
+    }
+
     /// Whether a full disk accepts the batch. Deletes need no space beyond their log record.
     pub(crate) fn fits_full_disk(&self) -> bool {
         const MAX_ALLOWED_BYTES: usize = 256 << 10;

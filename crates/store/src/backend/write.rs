@@ -328,7 +328,7 @@ fn retry_in_reserve(
     {
         return Err(error);
     }
-    batch.0.allow_on_full_disk();
+    batch.0.count_as_deletes();
     submit_covered(db, coverage, batch, mode)
 }
 
