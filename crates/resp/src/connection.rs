@@ -71,6 +71,8 @@ struct Grants {
     allowance: Option<Allowance>,
     /// Held while a connection that is not resident is busy.
     turn: Option<OwnedSemaphorePermit>,
+    /// The monotonic time at which it got the turn.
+    turn_since: Duration,
 }
 
 /// A client that neither sends nor reads for so long gives its grants back.
@@ -723,10 +725,17 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
             return Ok(());
         }
         connection.is_input_waiting = read == spare_capacity;
+        // A client that sends a command slowly gets back in line.
+        if connection.grants.turn.is_some()
+            && connection.session.start_clock() > connection.grants.turn_since + MAX_STALL
+        {
+            connection.grants.turn = None;
+        }
         if connection.lacks_turn(&budget) {
             let turn = budget.connections().turn(TurnKind::Write);
             connection.grants.turn =
                 Box::pin(socket.wait_for_memory(&mut connection.session, turn)).await?;
+            connection.grants.turn_since = connection.session.start_clock();
         }
         if connection.is_input_waiting {
             connection.read_more(socket).await;

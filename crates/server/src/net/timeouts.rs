@@ -156,8 +156,8 @@ impl Activity {
         self.is_watch.store(true, Ordering::Relaxed);
     }
 
-    /// Whether an HTTP/1 connection is sending a watch.
-    fn is_watching(&self) -> bool {
+    /// Whether the latest request is a watch that is still open.
+    pub(crate) fn is_watching(&self) -> bool {
         self.is_watch.load(Ordering::Relaxed) && self.open.load(Ordering::Relaxed) > 0
     }
 
@@ -598,6 +598,10 @@ impl AsyncWrite for TimeoutStream {
     /// yet.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        // No request follows. What still arrives may be the body of a refused one.
+        this.activity
+            .awaits_input_in
+            .store(NO_PHASE, Ordering::Relaxed);
         if this.closing.is_none() {
             std::task::ready!(Pin::new(&mut this.stream).poll_shutdown(cx))?;
         }

@@ -265,7 +265,10 @@ async fn serve_http2(
     phase: &mut watch::Receiver<Phase>,
 ) -> hyper::Result<()> {
     let budget = handler.core.store().budget().clone();
-    let mut turn = Http2Turn::Idle;
+    let mut turn = match beyond_limit {
+        Some(_) => Http2Turn::Exempt { _place: None },
+        None => Http2Turn::Idle,
+    };
     let is_beyond_limit = beyond_limit.is_some();
     let replies = Arc::new(Replies::new(timeouts.write));
     let request_replies = Arc::clone(&replies);
@@ -317,7 +320,13 @@ async fn serve_http2(
     let mut sent_goaway = false;
     loop {
         tokio::select! {
-            result = turn.run(&activity, budget.connections(), streams.drive(connection.as_mut())) => return result,
+            result = turn.run(&activity, budget.connections(), streams.drive(connection.as_mut())) => {
+                if let Some(result) = result {
+                    return result;
+                }
+                sent_goaway = true;
+                connection.as_mut().graceful_shutdown();
+            }
             () = reached(phase, next_phase) => {
                 if next_phase == Phase::Aborting {
                     return Ok(());

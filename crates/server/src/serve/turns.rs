@@ -22,7 +22,7 @@ use crate::net::timeouts::{Activity, TimeoutStream};
 /// How often an HTTP/1 connection looks whether it may keep its turn.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The requests of an HTTP/2 connection overlap, so it may never be idle.
-const MAX_HTTP2_TURN: Duration = Duration::from_secs(1);
+const MAX_HTTP2_TURN: Duration = Duration::from_secs(5);
 /// The starts of the paths that need no turn.
 const URGENT_PATHS: [&[u8]; 5] = [
     b"/livez",
@@ -118,8 +118,9 @@ async fn until_idle(activity: &Activity, mut turn: Option<OwnedSemaphorePermit>)
 /// The right of an HTTP/2 connection to read its input.
 pub(super) enum Http2Turn {
     Idle,
-    Resident {
-        _place: OwnedSemaphorePermit,
+    /// It needs no turn, because it is resident, beyond the limit or closing.
+    Exempt {
+        _place: Option<OwnedSemaphorePermit>,
     },
     Waiting(BoxFuture<'static, Option<OwnedSemaphorePermit>>),
     Busy {
@@ -129,26 +130,33 @@ pub(super) enum Http2Turn {
 }
 
 impl Http2Turn {
-    /// Runs a connection. Whenever it is woken from being idle, it first waits for a turn. Cancel-safe.
+    /// Runs a connection. Whenever it is woken from being idle, it first waits for a turn. Returns `None` once it has
+    /// served its requests and should close, to free its buffers. Cancel-safe.
     pub(super) async fn run<T>(
         &mut self,
         activity: &Activity,
         connections: &Connections,
         connection: impl Future<Output = T>,
-    ) -> T {
+    ) -> Option<T> {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
             ready!(self.poll_turn(connections, cx));
-            let mut polled = connection.as_mut().poll(cx);
-            let is_over = || matches!(self, Self::Busy { .. }) && activity.idle_counter().is_some();
-            if polled.is_pending() && is_over() {
-                // This sends the last reply.
-                polled = connection.as_mut().poll(cx);
-                if is_over() {
-                    *self = Self::Idle;
-                }
+            if let Poll::Ready(result) = connection.as_mut().poll(cx) {
+                return Poll::Ready(Some(result));
             }
-            polled
+            let Self::Busy { turn, .. } = self else {
+                return Poll::Pending;
+            };
+            if activity.is_watching() {
+                *turn = None;
+            } else if activity.idle_counter().is_some() {
+                if activity.ended_requests() > 0 {
+                    *self = Self::Exempt { _place: None };
+                    return Poll::Ready(None);
+                }
+                *self = Self::Idle;
+            }
+            Poll::Pending
         })
         .await
     }
@@ -156,9 +164,11 @@ impl Http2Turn {
     fn poll_turn(&mut self, connections: &Connections, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             *self = match self {
-                Self::Idle => match connections.try_resident() {
-                    Some(place) => Self::Resident { _place: place },
-                    None => Self::Waiting(connections.turn(TurnKind::Write)),
+                Self::Idle => match connections.try_resident_http2() {
+                    Some(place) => Self::Exempt {
+                        _place: Some(place),
+                    },
+                    None => Self::Waiting(connections.turn(TurnKind::Http2)),
                 },
                 Self::Waiting(turn) => Self::Busy {
                     turn: ready!(turn.as_mut().poll(cx)),
@@ -170,7 +180,7 @@ impl Http2Turn {
                     }
                     return Poll::Ready(());
                 }
-                Self::Resident { .. } => return Poll::Ready(()),
+                Self::Exempt { .. } => return Poll::Ready(()),
             };
         }
     }

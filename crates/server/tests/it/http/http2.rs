@@ -338,3 +338,15 @@ async fn prefixes_of_the_http2_preface_are_answered_as_http1() {
     let _ = closed.await.expect("the connection must be closed");
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_that_is_not_resident_is_closed_after_its_replies() {
+    let server = Running::start().await;
+    let connections = server.service.store().budget().connections();
+    let _taken: Vec<_> = std::iter::from_fn(|| connections.try_resident_http2()).collect();
+    let (mut sender, connection) = connect(&server).await;
+    let put = request(&server, "PUT", "/v1/keys/a", vec![7; 1 << 20]);
+    assert_eq!(sender.send_request(put).await.unwrap().status(), 204);
+    connection.await.unwrap().unwrap();
+    server.stop().await;
+}

@@ -98,3 +98,24 @@ async fn no_byte_is_lost_between_two_turns() {
     assert!(body == large.as_bytes());
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_body_of_a_refused_request_is_no_request() {
+    let (server, mut taken) = crowded_server().await;
+    taken.pop();
+    let body = put("a", "value");
+    let length = body.len();
+    let head = format!(
+        "PUT /v1/no HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: {length}\r\n\r\n"
+    );
+    let mut stream = server.connect().await;
+    stream.write_all(head.as_bytes()).await.unwrap();
+    stream.read_to_end(&mut Vec::new()).await.unwrap();
+    stream.write_all(&body).await.unwrap();
+    stream.shutdown().await.unwrap();
+    for _ in 0..5 {
+        assert_eq!(server.put("/v1/keys/b", b"later").await.status, 204);
+    }
+    assert_eq!(server.get("/v1/keys/a").await.status, 404);
+    server.stop().await;
+}
