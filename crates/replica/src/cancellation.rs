@@ -19,6 +19,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::futures::TaskLocalFuture;
 
+use crate::tasks;
+
 tokio::task_local! {
     static CURRENT: Cancellation;
 }
@@ -122,4 +124,45 @@ pub fn is_cancelled() -> bool {
 /// Runs `work` whether or not its client has left.
 pub fn shielded<F: Future>(work: F) -> TaskLocalFuture<Cancellation, F> {
     Cancellation::default().scope(work)
+}
+
+/// Runs a request in a task of its own, so that dropping the result cancels it, and does not cut it in two. A front end
+/// drops a request when its client resets an HTTP/2 stream. Returns `None` if the task has panicked or was stopped.
+pub async fn run_detached<T: Send + 'static>(
+    request: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
+    let guard = CancelOnDrop(Cancellation::new(Source::Any(
+        vec![Cancellation::current()],
+    )));
+    tasks::spawn(guard.0.clone().scope(request)).await.ok()
+}
+
+struct CancelOnDrop(Cancellation);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_dropped_request_is_cancelled_alone_and_runs_to_its_end() {
+        let (end, ended) = oneshot::channel();
+        let request =
+            async move { end.send([is_cancelled(), shielded(async { is_cancelled() }).await]) };
+        let connection = Cancellation::of_client(|| false);
+        tokio::select! {
+            biased;
+            _ = connection.clone().scope(run_detached(request)) => unreachable!(),
+            () = std::future::ready(()) => {}
+        }
+        assert_eq!(ended.await, Ok([true, false]));
+        assert!(!connection.is_cancelled());
+    }
 }

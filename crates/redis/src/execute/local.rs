@@ -104,13 +104,11 @@ impl Redis {
             && !origin.only_resolves
             && self.may_write_indexed_keys(request);
         let _admission = if is_paced {
-            Some(
-                Box::pin(
-                    self.index_pace
-                        .admit(request.size(), origin.max_wait, &self.backlog),
-                )
-                .await,
-            )
+            let keys = self.store.executor().latches_of(request.keys());
+            let admission =
+                self.index_pace
+                    .admit(request.size(), &keys, origin.max_wait, &self.backlog);
+            Some(Box::pin(admission).await)
         } else {
             None
         };

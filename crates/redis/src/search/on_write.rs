@@ -23,7 +23,10 @@ impl Redis {
         request_timeout: Duration,
     ) -> BoxFuture<'_, Admission<'_>> {
         let max_wait = TIME_TO_SPARE.min(request_timeout / 2);
-        Box::pin(self.index_pace.admit(bytes, Some(max_wait), &self.backlog))
+        Box::pin(
+            self.index_pace
+                .admit(bytes, &[], Some(max_wait), &self.backlog),
+        )
     }
 
     /// Whether an index that this node has seen covers a key.

@@ -16,12 +16,14 @@
 //! 3. **Blind writes never wait.** Their marks cost the upkeep less than they cost their writer, except for the one
 //!    that removes a document.
 
+use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use firn_store::dedup::OnCancel;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -145,10 +147,40 @@ pub struct Pace {
     runtime: OnceLock<Handle>,
     state: Mutex<State>,
     large_writes: tokio::sync::Mutex<()>,
+    queued_keys: QueuedKeys,
     wanted: Notify,
     turn_ended: Notify,
     credit_renewed: Notify,
     searches_released: Notify,
+}
+
+/// For the hash of each key, the number of large writes that wait with it.
+#[derive(Debug, Default)]
+struct QueuedKeys(Mutex<BTreeMap<u64, usize>>);
+
+impl QueuedKeys {
+    fn has_any(&self, keys: &[u64]) -> bool {
+        let queued = self.0.lock();
+        keys.iter().any(|key| queued.contains_key(key))
+    }
+
+    /// Counts the keys until the result is dropped.
+    fn add(&self, keys: &[u64]) -> OnCancel<impl FnOnce()> {
+        let mut queued = self.0.lock();
+        for key in keys {
+            *queued.entry(*key).or_default() += 1;
+        }
+        OnCancel::new(move || self.remove(keys))
+    }
+
+    fn remove(&self, keys: &[u64]) {
+        let mut queued = self.0.lock();
+        for key in keys {
+            if let Some(count @ 2..) = queued.remove(key) {
+                queued.insert(*key, count - 1);
+            }
+        }
+    }
 }
 
 /// A write that has taken credit. Drop it when the write has ended.
@@ -279,15 +311,18 @@ impl Pace {
     pub(crate) async fn admit(
         &self,
         bytes: usize,
+        keys: &[u64],
         max_wait: Option<Duration>,
         backlog: &Backlog,
     ) -> Admission<'_> {
-        let is_large = bytes > SMALL_WRITE_BYTES;
+        // A client may give up on a write that waits here. Its next write of that key must not go first.
+        let is_large = bytes > SMALL_WRITE_BYTES || self.queued_keys.has_any(keys);
         let is_first = !is_large || self.large_writes.try_lock().is_ok();
         if is_first && let Some(admission) = self.try_spend(bytes) {
             return admission;
         }
         backlog.count_delayed();
+        let _queued = is_large.then(|| self.queued_keys.add(keys));
         let in_turn = pin!(async {
             let _first = if is_large {
                 Some(self.large_writes.lock().await)

@@ -38,6 +38,7 @@ impl Committer {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let fence = self.members.shard_node()?.fence();
+            let began = self.store.clock().monotonic();
             loop {
                 let changed = fence.changed();
                 let state = self.members.shard_state()?;
@@ -56,8 +57,12 @@ impl Committer {
                     },
                     Blocker::Intent(_) => return Ok(()),
                 };
+                let (what, shard) = holder;
+                if self.rpc.has_failed_lately(shard) {
+                    self.rpc.cancel_if_client_left(began);
+                    self.rpc.require_client().await?;
+                }
                 if self.store.clock().monotonic() >= deadline || self.store.is_draining() {
-                    let (what, shard) = holder;
                     let detail =
                         format!("a key is locked by {what} shard {shard}; nothing was written");
                     return Err(Error {

@@ -27,6 +27,7 @@ pub struct Link {
     pub(crate) target: Option<ShardPeer>,
     /// Counts failed calls, so that the next one tries another node.
     pub(crate) failures: usize,
+    pub(super) has_last_call_failed: bool,
     /// The highest version that the shard has reported.
     pub(crate) seen: SeqNo,
     /// What `seen` was at the last [`Link::sample`].

@@ -50,6 +50,13 @@ impl Rpc {
         self.link(shard, |link| link.down_since.is_some())
     }
 
+    /// Whether the last call to a shard has found no leader. This is known sooner than [`Rpc::seems_down`].
+    pub(crate) fn has_failed_lately(&self, shard: ShardId) -> bool {
+        self.link(shard, |link| {
+            link.has_last_call_failed || link.down_since.is_some()
+        })
+    }
+
     /// How long a shard has been down, if that is longer than a request waits.
     pub(crate) fn outage_of(&self, shard: ShardId) -> Option<Duration> {
         let since = self.link(shard, |link| link.down_since)?;

@@ -278,6 +278,7 @@ impl Rpc {
             address,
         });
         self.link(peer.shard, |link| {
+            link.has_last_call_failed = has_failed;
             link.seen = link.seen.max(version.unwrap_or_default());
             if link.target.as_ref().is_some_and(|target| target != peer) {
                 return;

@@ -21,7 +21,12 @@ fn is_ready(future: Pin<&mut impl Future>) -> bool {
 }
 
 fn admits(redis: &Redis, bytes: usize) -> bool {
-    is_ready(pin!(redis.index_pace.admit(bytes, None, &redis.backlog)))
+    is_ready(pin!(redis.index_pace.admit(
+        bytes,
+        &[],
+        None,
+        &redis.backlog
+    )))
 }
 
 fn empty_turn(pace: &Pace) {
@@ -77,11 +82,13 @@ async fn the_marks_of_blind_writes_hold_nobody() {
 async fn large_writes_go_one_by_one_and_small_ones_pass_them() {
     let redis = with_unindexed(0).await;
     let pace = &redis.index_pace;
-    let hanging = pace.admit(MIB, None, &redis.backlog).await;
-    let mut first = pin!(pace.admit(MIB, None, &redis.backlog));
-    let mut second = pin!(pace.admit(MIB, None, &redis.backlog));
+    let hanging = pace.admit(MIB, &[7], None, &redis.backlog).await;
+    let mut first = pin!(pace.admit(MIB, &[7], None, &redis.backlog));
+    let mut second = pin!(pace.admit(MIB, &[7], None, &redis.backlog));
     assert!(!is_ready(first.as_mut()) && !is_ready(second.as_mut()));
     assert!(admits(&redis, 100));
+    let is_same_key_admitted = is_ready(pin!(pace.admit(100, &[7], None, &redis.backlog)));
+    assert!(!is_same_key_admitted);
     empty_turn(pace);
     assert!(!admits(&redis, MIB), "a newcomer has passed the queue");
     assert!(is_ready(first) && !is_ready(second.as_mut()));

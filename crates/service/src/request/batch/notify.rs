@@ -23,8 +23,7 @@ use firn_engine::Durability;
 use firn_redis::kv_batch::{Action, Condition, KvBatch, Op};
 use firn_redis::pubsub::event::{Event, notify};
 use firn_redis::syntax::databases::{database_among, database_name};
-use firn_replica::cancellation::Cancellation;
-use firn_replica::tasks;
+use firn_replica::cancellation::run_detached;
 use firn_replica::transport::BoxFuture;
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::Result;
@@ -174,8 +173,11 @@ impl Service {
             service.inner.publisher.publish_events(&events).await;
             Ok(versions)
         };
-        let task = tasks::spawn(Cancellation::current().scope(write));
-        Box::pin(async move { task.await.map_err(|_| self.store().pool().lost_job())? })
+        Box::pin(async move {
+            run_detached(Box::pin(write))
+                .await
+                .ok_or_else(|| self.store().pool().lost_job())?
+        })
     }
 
     /// Writes a batch. Also returns whether its [keys to read](NotifyingBatch::keys_to_read) existed just before.

@@ -10,8 +10,7 @@ use firn_redis::request::multi::CommandList;
 use firn_redis::request::{CommandRequest, CommandResponse};
 use firn_redis::syntax::args::ArgBuffer;
 use firn_redis::table::COMMANDS;
-use firn_replica::cancellation::Cancellation;
-use firn_replica::tasks;
+use firn_replica::cancellation::run_detached;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire::Wire;
 use firn_store::access::Right;
@@ -194,9 +193,9 @@ impl Service {
         if !may_publish {
             return call.await;
         }
-        // A separate task publishes the messages, even if the client resets its stream.
-        let call = Cancellation::current().scope(call);
-        tasks::spawn(call).await.map_err(|_| unacknowledged(None))?
+        run_detached(call)
+            .await
+            .ok_or_else(|| unacknowledged(None))?
     }
 
     /// Like [`Service::command`], for the server's own housekeeping.

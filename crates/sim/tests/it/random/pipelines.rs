@@ -23,19 +23,20 @@ fn run_checked(plan: PipelinePlan) -> Report {
 /// Also checks that the runs reach every kind of outcome.
 fn run_all(plans: impl Iterator<Item = PipelinePlan>) {
     let mut counts = Counts::default();
-    let mut brief_outages = 0;
+    let mut events = [
+        ("brief outages", 0),
+        ("departures before the start", 0),
+        ("departures after the start", 0),
+    ];
     for report in plans.map(run_checked) {
         counts += report.counts;
-        brief_outages += report.events.get("brief outages").unwrap_or(&0);
+        for (name, count) in &mut events {
+            *count += report.events.get(name).unwrap_or(&0);
+        }
     }
-    let reached = [
-        counts.writes,
-        counts.reads,
-        counts.refused,
-        counts.unknown,
-        brief_outages,
-    ];
+    let reached = [counts.writes, counts.reads, counts.refused, counts.unknown];
     assert!(!reached.contains(&0), "{reached:?}");
+    assert!(events.iter().all(|(_, count)| *count > 0), "{events:?}");
 }
 
 #[test]
