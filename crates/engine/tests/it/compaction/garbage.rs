@@ -1,4 +1,5 @@
 //! The collection of blob garbage, judged by counts.
+#![allow(clippy::big_endian_bytes, reason = "keys sort by their numbers")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
