@@ -31,8 +31,8 @@
 //! `shards::committed`, `shards::network`, `shards::store`, `shards::requests`, `shards::maps`, `shards::accounts`,
 //! `shards::renames`, `shards::repeats`, `shards::cuts`, `shards::transactions`, `shards::watches`, `shards::workload`,
 //! `shards::operator`, `shards::swarm`, `pipelines::wire`, `pipelines::model`, `pipelines::generator`,
-//! `pipelines::judge`, `pipelines::clients`, `pipelines::swarm`, `drills::world`, `drills::gather`, `drills::judge`,
-//! `drills::operator`, `runtime`, `main`.
+//! `pipelines::judge`, `pipelines::clients`, `pipelines::departures`, `pipelines::swarm`, `drills::world`,
+//! `drills::gather`, `drills::judge`, `drills::operator`, `runtime`, `main`.
 
 #![deny(missing_docs)]
 #![allow(

@@ -50,7 +50,7 @@ fn a_server_runs_with_a_low_file_limit() {
             // The server rejects new connections until it notices that the idle ones are closed.
             let mut http = Connection::open(&server.address).unwrap();
             if http
-                .request("GET", "/readyz", b"")
+                .request("GET", "/v1/ns/default", b"")
                 .is_ok_and(|reply| reply.status == 200)
             {
                 break http;

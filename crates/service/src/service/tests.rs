@@ -16,7 +16,7 @@ fn every_kind_of_call_is_served() {
         100..=108,
         120..=122,
         140..=141,
-        150..=158,
+        150..=159,
         170..=173,
     ];
     let expected: Vec<u8> = kinds.into_iter().flatten().collect();

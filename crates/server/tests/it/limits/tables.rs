@@ -285,7 +285,7 @@ async fn a_search_counts_its_hits() {
         client.run(&search("@n:[0 199]")).await.items()[0].int(),
         200
     );
-    assert_eq!(budget.used_bytes(), 0);
+    eventually("the reply is released", async || budget.used_bytes() == 0).await;
     server.stop().await;
 }
 

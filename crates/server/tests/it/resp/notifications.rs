@@ -8,6 +8,7 @@ use firn_testkit::grpc::Rpc;
 use firn_testkit::http::raw;
 use firn_testkit::resp::{Resp, ok};
 use firn_testkit::server::Running;
+use firn_testkit::wait::eventually;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -179,10 +180,23 @@ async fn a_cancelled_request_still_announces_its_write() {
         condition: None,
         durability: firn_engine::Durability::Sync,
     };
-    drop(service.write("default", write).now_or_never());
+    // Each request is polled only once, and dropped when it has started.
+    let mut request = Box::pin(service.write("default", write));
+    request.as_mut().now_or_never();
+    eventually("the put", async || {
+        server.get("/v1/keys/k").await.text() == "1"
+    })
+    .await;
+    drop(request);
     assert_eq!(events.next().await, "0:set k");
     let commands = [vec![b"incr".to_vec(), b"k".to_vec()]];
-    drop(service.command("default", &commands).now_or_never());
+    let mut request = Box::pin(service.command("default", &commands));
+    request.as_mut().now_or_never();
+    eventually("the command", async || {
+        server.get("/v1/keys/k").await.text() == "2"
+    })
+    .await;
+    drop(request);
     assert_eq!(events.next().await, "0:incrby k");
 }
 
