@@ -339,17 +339,21 @@ impl Connection {
         }
     }
 
-    /// Whether the input that has just been read must wait for a turn.
+    /// Whether long input must wait for a turn.
     #[inline]
     fn lacks_turn(&mut self, budget: &Budget) -> bool {
-        if self.buffer.len() < MIN_TURN_BYTES
-            || self.grants.turn.is_some()
-            || self.parser.is_unauthenticated
-        {
+        if self.grants.turn.is_some() || self.parser.is_unauthenticated {
             return false;
         }
         // One that waits for a turn must not have what those with a turn wait for.
         self.grants.allowance.is_none() && !self.try_resident(budget)
+    }
+
+    async fn wait_for_turn(&mut self, socket: &mut Socket, budget: &Budget) -> io::Result<()> {
+        let turn = budget.connections().turn(TurnKind::Write);
+        self.grants.turn = socket.wait_for_memory(&mut self.session, turn).await?;
+        self.grants.turn_since = self.session.start_clock();
+        Ok(())
     }
 
     fn try_resident(&mut self, budget: &Budget) -> bool {
@@ -591,6 +595,7 @@ pub(crate) async fn serve_connection(
 
 async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) -> io::Result<()> {
     let budget = connection.session.store().budget().clone();
+    let is_encrypted = socket.stream.is_encrypted();
     loop {
         let started_at = connection.session.start_clock();
         connection.session.client.record_active(started_at);
@@ -714,13 +719,22 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
             return socket.close().await;
         }
         let spare_capacity = connection.buffer.capacity() - connection.buffer.len();
-        let read = wait_for_client(
-            &mut connection.grants,
-            &budget,
-            connection.buffer.capacity(),
-            pin!(socket.read(&mut connection.buffer, &mut connection.session)),
-        )
-        .await?;
+        let read = loop {
+            let lacks_turn = is_encrypted && connection.lacks_turn(&budget);
+            let read = wait_for_client(
+                &mut connection.grants,
+                &budget,
+                connection.buffer.capacity(),
+                pin!(socket.read(&mut connection.buffer, &mut connection.session, lacks_turn)),
+            )
+            .await;
+            match read {
+                Err(error) if lacks_turn && error.kind() == io::ErrorKind::WouldBlock => {
+                    Box::pin(connection.wait_for_turn(socket, &budget)).await?;
+                }
+                read => break read?,
+            }
+        };
         if read == 0 {
             return Ok(());
         }
@@ -731,11 +745,8 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         {
             connection.grants.turn = None;
         }
-        if connection.lacks_turn(&budget) {
-            let turn = budget.connections().turn(TurnKind::Write);
-            connection.grants.turn =
-                Box::pin(socket.wait_for_memory(&mut connection.session, turn)).await?;
-            connection.grants.turn_since = connection.session.start_clock();
+        if connection.buffer.len() >= MIN_TURN_BYTES && connection.lacks_turn(&budget) {
+            Box::pin(connection.wait_for_turn(socket, &budget)).await?;
         }
         if connection.is_input_waiting {
             connection.read_more(socket).await;

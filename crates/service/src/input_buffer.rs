@@ -39,6 +39,16 @@ pub trait ClientStream: AsyncRead + AsyncWrite + Unpin + Send {
 
     /// Like a read that does not wait, but leaves the input in the stream.
     fn peek(&self) -> io::Result<usize>;
+
+    /// Whether the stream uses TLS.
+    fn is_encrypted(&self) -> bool {
+        false
+    }
+
+    /// Whether even a short read would take much memory, because a long TLS record may be next.
+    fn is_long_record_next(&self) -> bool {
+        false
+    }
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> ClientStream for BufReader<T> {

@@ -51,6 +51,21 @@ impl Stream {
 }
 
 impl ClientStream for Stream {
+    fn is_encrypted(&self) -> bool {
+        matches!(self, Self::Tls(_))
+    }
+
+    fn is_long_record_next(&self) -> bool {
+        /// rustls has a buffer of this size anyway.
+        const SHORT_INPUT_BYTES: usize = 4 << 10;
+        if !self.is_encrypted() {
+            return false;
+        }
+        let mut bytes = [MaybeUninit::uninit(); SHORT_INPUT_BYTES];
+        let peeked = socket2::SockRef::from(self.socket()).peek(&mut bytes);
+        peeked.is_ok_and(|count| count == SHORT_INPUT_BYTES)
+    }
+
     fn peek(&self) -> io::Result<usize> {
         socket2::SockRef::from(self.socket()).peek(&mut [MaybeUninit::uninit()])
     }

@@ -24,6 +24,7 @@
 //! requests overlap and frames arrive at any time. For HTTP/2, [`TimeoutStream`] times only writes, and
 //! [`crate::http2`] handles the other timeouts.
 
+use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr};
@@ -43,7 +44,7 @@ use tokio::time::{Instant, Sleep};
 
 use crate::config::Timeouts;
 use crate::net::stream::Stream;
-use firn_service::input_buffer::{BUFFER_INPUT_AFTER, InputBuffer};
+use firn_service::input_buffer::{BUFFER_INPUT_AFTER, ClientStream as _, InputBuffer};
 
 const IDLE: u64 = 0;
 const HEAD: u64 = 1;
@@ -369,18 +370,32 @@ impl TimeoutStream {
             let from = seen.len();
             seen.extend_from_slice(&next[from..from + count]);
         }
+        seen.append(&mut self.first);
         self.first = seen;
         Ok(protocol)
     }
 
     /// Waits for the first bytes of a request, or for the end of the input. The next read returns them again.
-    pub(crate) async fn peek(&mut self) -> io::Result<&[u8]> {
-        if self.first.is_empty() {
-            let mut bytes = [0; PEEK_BYTES];
-            let count = self.read(&mut bytes).await?;
-            self.first.extend_from_slice(&bytes[..count]);
+    /// `None` if that would decrypt a long record.
+    pub(crate) async fn peek(&mut self) -> io::Result<Option<&[u8]>> {
+        if !self.first.is_empty() {
+            return Ok(Some(&self.first));
         }
-        Ok(&self.first)
+        let mut bytes = [0; PEEK_BYTES];
+        let mut input = ReadBuf::new(&mut bytes);
+        let has_read = poll_fn(|cx| {
+            if self.stream.is_long_record_next() {
+                return Poll::Ready(Ok(false));
+            }
+            Pin::new(&mut *self)
+                .poll_read(cx, &mut input)
+                .map_ok(|()| true)
+        });
+        if !has_read.await? {
+            return Ok(None);
+        }
+        self.first.extend_from_slice(input.filled());
+        Ok(Some(&self.first))
     }
 
     /// Takes back what hyper has read beyond the last request, and the right to the buffers that hyper had.

@@ -28,7 +28,7 @@ use crate::net::handshake::Handshake;
 use crate::net::listen::Admission;
 use crate::net::timeouts::{Activity, Protocol, TimeoutStream};
 use crate::serve::beyond_limit::{BeyondLimit, IDLE_TIMEOUT};
-use crate::serve::turns::{Http2Turn, serve_http1};
+use crate::serve::turns::{Http2Turn, detect_protocol, serve_http1};
 
 /// Which threads serve HTTP connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -157,11 +157,12 @@ pub(super) async fn serve_connection(
         timeouts,
         frontend.core.clone(),
     );
+    let connections = frontend.core.store().budget().connections();
     let protocol = match &dialect_handler {
         // Dialects support only HTTP/1.
-        Some(_) => Ok(Protocol::Http1),
+        Some(_) => Ok((Protocol::Http1, None)),
         None => tokio::select! {
-            protocol = io.protocol() => protocol,
+            protocol = detect_protocol(&mut io, connections) => protocol,
             () = reached(&mut phase, Phase::Draining) => return,
         },
     };
@@ -170,7 +171,7 @@ pub(super) async fn serve_connection(
             tracing::debug!(%error, "connection ended");
             return;
         }
-        Ok(Protocol::Http1) => {
+        Ok((Protocol::Http1, turn)) => {
             let handler = Arc::clone(&handler);
             let shared_activity = Arc::clone(&activity);
             let session = Arc::new(Session::default());
@@ -205,18 +206,19 @@ pub(super) async fn serve_connection(
                     Ok::<_, std::convert::Infallible>(reply)
                 }
             });
-            let connections = frontend.core.store().budget().connections();
             serve_http1(
                 &builders.http1,
                 io,
                 service,
                 &activity,
                 connections,
+                turn,
                 &mut phase,
             )
             .await
         }
-        Ok(Protocol::Http2) => {
+        Ok((Protocol::Http2, turn)) => {
+            drop(turn);
             // Boxed, or the task of every HTTP/1 connection would have room for it.
             Box::pin(serve_http2(
                 builders,

@@ -13,11 +13,11 @@ use hyper::server::conn::http1;
 use hyper::service::HttpService;
 use hyper_util::rt::TokioIo;
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::drain::{Phase, reached};
 use crate::http::body::ReplyBody;
-use crate::net::timeouts::{Activity, TimeoutStream};
+use crate::net::timeouts::{Activity, Protocol, TimeoutStream};
 
 /// How often an HTTP/1 connection looks whether it may keep its turn.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -46,6 +46,23 @@ fn turn_for(request: &[u8]) -> Option<TurnKind> {
     }
 }
 
+/// Finds the protocol of a new connection. Also returns the turn that this has needed, if any.
+pub(super) async fn detect_protocol(
+    io: &mut TimeoutStream,
+    connections: &Connections,
+) -> std::io::Result<(Protocol, Option<OwnedSemaphorePermit>)> {
+    let turn = match io.peek().await? {
+        Some(_) => None,
+        None => connections.turn(TurnKind::Write).await,
+    };
+    let mut protocol = pin!(io.protocol());
+    if let Ok(protocol) = timeout(STALL_CHECK_INTERVAL, protocol.as_mut()).await {
+        return Ok((protocol?, turn));
+    }
+    drop(turn);
+    Ok((protocol.await?, None))
+}
+
 /// Serves an HTTP/1 connection. hyper never frees its buffers, so unless the connection is resident, hyper has it only
 /// from the arrival of a request until the reply is sent.
 pub(super) async fn serve_http1<S>(
@@ -54,6 +71,7 @@ pub(super) async fn serve_http1<S>(
     mut service: S,
     activity: &Activity,
     connections: &Connections,
+    mut first_turn: Option<OwnedSemaphorePermit>,
     phase: &mut watch::Receiver<Phase>,
 ) -> hyper::Result<()>
 where
@@ -63,7 +81,8 @@ where
         let kind = tokio::select! {
             biased;
             peeked = io.peek() => match peeked {
-                Ok(request) => turn_for(request),
+                Ok(Some(request)) => turn_for(request),
+                Ok(None) => Some(TurnKind::Write),
                 Err(error) => {
                     tracing::debug!(%error, "connection ended");
                     return Ok(());
@@ -72,9 +91,10 @@ where
             () = reached(phase, Phase::Draining) => return Ok(()),
         };
         let resident = connections.try_resident();
-        let turn = match kind {
-            Some(kind) if resident.is_none() => connections.turn(kind).await,
-            _ => None,
+        let turn = match (first_turn.take(), kind) {
+            _ if resident.is_some() => None,
+            (None, Some(kind)) => connections.turn(kind).await,
+            (turn, _) => turn,
         };
         let mut connection = Box::new(builder.serve_connection(TokioIo::new(io), service));
         tokio::select! {

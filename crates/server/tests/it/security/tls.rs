@@ -294,3 +294,26 @@ async fn certificates_of_clients_are_verified() {
     assert!(matches!(error.kind, ErrorKind::Tls), "{error:?}");
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_records_are_read_in_the_turn_of_their_connection() {
+    let ca = authority(1);
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(&ca, |_| {}).await;
+    let (tls, _) = client_tls(dir.path(), &ca, "client");
+    let connections = server.service.store().budget().connections();
+    let _taken: Vec<_> = std::iter::from_fn(|| connections.try_resident()).collect();
+    let http = tunnel(server.address, &tls, HTTP1).await;
+    let mut resp = Resp::connect(tunnel(server.resp.unwrap(), &tls, &[]).await).await;
+    for bytes in [5_000, 1, 50_000, 500_000] {
+        let value = "v".repeat(bytes);
+        assert_eq!(
+            request(http, "PUT", "/v1/keys/a", &[], value.as_bytes())
+                .await
+                .status,
+            204
+        );
+        assert!(resp.run(&["GETSET", "a", &value]).await == bulk(&value));
+    }
+    server.stop().await;
+}
