@@ -1,4 +1,5 @@
 //! Planted bugs, each of which must be found within a given number of seeds. Run with `cargo xtask sim --planted`.
+#![allow(clippy::print_stdout, reason = "reports which seed found each bug")]
 
 use std::collections::BTreeSet;
 
