@@ -626,7 +626,7 @@ impl Store {
                     .map(|ns| {
                         (
                             ns.name().to_owned(),
-                            core.redis().count_or_estimate_keys(ns).ok(),
+                            core.kv().count_or_estimate_keys(ns).ok(),
                         )
                     })
                     .collect())

@@ -3,9 +3,9 @@
 use std::sync::{Arc, LazyLock};
 
 use firn_engine::SeqNo;
+use firn_kv::chunk::Chunk;
 use firn_redis::pubsub::message::Message;
 use firn_redis::request::Delivery;
-use firn_redis::wire::chunk::Chunk;
 use firn_redis::{CommandList, CommandRequest, CommandResponse, Watched, wire};
 use firn_replica::wire::{Reader, Wire};
 use firn_service::Core;

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use firn_io::codec::Reader;
+use firn_kv::storage::rank_index::{CachedNodes, Limits, Node, RankIndex, Ranks, Storage};
 
 use crate::Input;
-
-use firn_redis::storage::rank_index::{CachedNodes, Limits, Node, RankIndex, Ranks, Storage};
 
 const LIMITS: Limits = Limits {
     bucket_rows: 4,

@@ -17,6 +17,7 @@ const DOCUMENTED: &[&str] = &[
     "crates/peer",
     "crates/api",
     "crates/store",
+    "crates/kv",
     "crates/redis",
     "crates/cluster",
     "crates/shard",

@@ -8,6 +8,7 @@ use crate::tree::assert_no_problems;
 /// Crates whose import cycles are limited in size.
 const CYCLE_LIMITED_CRATES: &[&str] = &[
     "crates/store",
+    "crates/kv",
     "crates/redis",
     "crates/shard",
     "crates/service",

@@ -28,8 +28,21 @@ const CRATES: &[(&str, &[&str])] = &[
         &["firn-api", "firn-replica", "firn-engine", "firn-io"],
     ),
     (
+        "firn-kv",
+        &[
+            "firn-store",
+            "firn-json",
+            "firn-rdb",
+            "firn-api",
+            "firn-replica",
+            "firn-engine",
+            "firn-io",
+        ],
+    ),
+    (
         "firn-redis",
         &[
+            "firn-kv",
             "firn-store",
             "firn-search",
             "firn-json",
@@ -44,7 +57,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "firn-shard",
         &[
             "firn-cluster",
-            "firn-redis",
+            "firn-kv",
             "firn-store",
             "firn-api",
             "firn-replica",
@@ -57,6 +70,7 @@ const CRATES: &[(&str, &[&str])] = &[
         &[
             "firn-shard",
             "firn-redis",
+            "firn-kv",
             "firn-store",
             "firn-api",
             "firn-replica",
@@ -98,6 +112,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "firn-search",
             "firn-rdb",
             "firn-redis",
+            "firn-kv",
             "firn-engine",
             "firn-io",
         ],

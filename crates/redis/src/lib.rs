@@ -1,4 +1,4 @@
-//! Semantics of the Redis commands: the data types, the replies, and atomicity.
+//! Semantics of the Redis commands, on the transactions and stored values of [`firn_kv`].
 //!
 //! A front end parses arguments and sends replies. A [`DataCommand`] runs on a [`Context`]. Commands that
 //! read and then write go to the executor ([`firn_store::txn`]) as a [`CommandRequest`].
@@ -6,14 +6,12 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`reply`], [`error`] | replies in RESP2 and RESP3; errors, and the reasons to rerun a command |
-//! | [`syntax`] | arguments, numbers, glob patterns, numbered databases and hash slots |
+//! | [`reply`], [`error`] | replies in RESP2 and RESP3; errors as replies |
+//! | [`syntax`] | arguments, numbers, glob patterns and hash slots |
 //! | [`pubsub`] | messages and keyspace notifications |
-//! | [`state`] | [`Redis`], which all clients share: cursors, parameters, cached scripts and counts of keys |
+//! | [`state`] | [`Redis`], which all clients share: cursors, parameters and cached scripts |
 //! | [`spec`] | what a row of the command table says, and the lookup by name |
 //! | [`context`] | what a command runs on: its reads, pending writes, transaction and wait |
-//! | `meter` | the work and memory of a command |
-//! | [`storage`] | the stored form of each data type |
 //! | [`object`] | `DUMP`, `RESTORE`, `MEMORY USAGE` and `OBJECT ENCODING` for each type |
 //! | [`search`] | secondary indexes |
 //! | [`reclaim`] | deletes the subkeys and index entries of keys that are gone, and expired fields |
@@ -21,11 +19,9 @@
 //! | [`script`] | Lua scripts and functions |
 //! | [`import`] | `FIRN.IMPORT`: batches of `firn import`, and the state of its follower |
 //! | [`table`] | the command table |
-//! | [`kv_batch`] | the batch of the key/value API, and how it runs as a transaction |
 //! | [`request`] | lists of commands, requests to run them, and their results |
-//! | [`wire`] | requests, replies and entries, as nodes send them to each other |
+//! | [`wire`] | requests and replies, as nodes send them to each other |
 //! | [`execute`] | runs a request on this server, or on the data of all shards |
-//! | [`kv_view`] | Redis values, as the key/value API reports them |
 #![deny(missing_docs)]
 
 pub mod commands;
@@ -33,9 +29,6 @@ pub mod context;
 pub mod error;
 pub mod execute;
 pub mod import;
-pub mod kv_batch;
-pub mod kv_view;
-pub(crate) mod meter;
 pub mod object;
 pub mod pubsub;
 pub mod reclaim;
@@ -45,19 +38,17 @@ pub mod script;
 pub mod search;
 pub mod spec;
 pub mod state;
-pub mod storage;
 pub mod syntax;
 pub mod table;
 pub mod wire;
 
 pub use context::{Context, Watched};
-pub use kv_view::snapshot_dumper::Dumped;
+pub use firn_kv::databases::{DATABASES, database_name};
 pub use request::multi::CommandList;
 pub use request::{CommandRequest, CommandResponse, Form};
 pub use spec::{DataCommand, DataHandler};
 pub use state::Redis;
 pub use syntax::args::int;
-pub use syntax::databases::{DATABASES, database_name};
 pub use wire::encode_published;
 
 #[cfg(test)]

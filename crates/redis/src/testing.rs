@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use firn_kv::Kv;
 use firn_store::access::Caller;
 
 use crate::context::wait::Unblock;
@@ -15,7 +16,7 @@ use crate::state::Redis;
 pub(crate) const ADMIN: &Caller = &Caller::UNRESTRICTED;
 
 pub(crate) fn redis() -> Arc<Redis> {
-    Redis::new(firn_store::testing::store().unwrap())
+    Redis::new(Kv::new(firn_store::testing::store().unwrap()))
 }
 
 pub(crate) fn request_of(commands: &[&[&str]]) -> CommandRequest {
@@ -46,7 +47,7 @@ pub(crate) async fn run_as(redis: &Arc<Redis>, caller: &Caller, words: &[&str]) 
     let mut out = ReplyBuffer::new();
     match call(redis, caller, Arc::new(request_of(&[words]))).await {
         Ok(response) => out.bytes.extend(response.reply),
-        Err(error) => error.write_to(&mut out),
+        Err(error) => out.write_error(&error),
     }
     let text = String::from_utf8_lossy(&out.bytes);
     let lines = text.lines().filter(|line| !line.starts_with(['*', '$']));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use firn_service::message::RESERVED_MESSAGE;
-use firn_service::redis::event::Event;
+use firn_service::redis::event::{Event, RedisEvent};
 use firn_service::redis::{CommandList, glob};
 
 use crate::auth::may_use;

@@ -5,7 +5,7 @@ use std::sync::Weak;
 use firn_replica::Replicator as _;
 use firn_replica::transport::BoxFuture;
 use firn_service::message::{Message, Subscribers};
-use firn_service::redis::event::Event;
+use firn_service::redis::event::{Event, RedisEvent};
 
 use crate::relay::wire::{self, Query};
 use crate::sentinel;

@@ -601,7 +601,7 @@ impl Session {
         if self.refused.any() {
             self.require_requested_state(command)?;
         }
-        if self.shared.core.redis().is_full() {
+        if self.shared.core.kv().is_full() {
             self.check_maxmemory(command)?;
         }
         if self.multi.queue.is_some() && !runs_in_multi(command) {
@@ -726,8 +726,8 @@ impl Session {
             return Ok(false);
         }
         if command.exec_mode == ExecMode::BlockingPool {
-            self.need_acked()?;
-            self.need_blocking_pool()?;
+            self.require_acked()?;
+            self.require_blocking_pool()?;
         }
         match self.run_row(command, args) {
             Ok(()) => Ok(true),

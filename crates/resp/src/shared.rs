@@ -12,7 +12,7 @@ use firn_service::budget::{Charge, Table};
 use firn_service::message::{FAILOVER_CHANNEL, Message};
 use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::context::{CallStats, max_bulk, max_request};
-use firn_service::redis::event::Event;
+use firn_service::redis::event::{Event, RedisEvent};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;

@@ -50,7 +50,7 @@ pub(crate) fn watch(s: &mut Session, args: Args<'_>) -> SessionResult {
         return Err(command_error("ERR WATCH inside MULTI is not allowed").into());
     }
     // This connection's earlier writes must precede the watch, and other clients' unpublished writes must follow it.
-    s.need_acked()?;
+    s.require_acked()?;
     let mut versions = s.versions_in_shards(args.from(1))?.map(Vec::into_iter);
     let id = s.ns.id();
     let has_waited = matches!(s.current.wait_result.take(), Some(WaitResult::Expiry));
@@ -253,7 +253,7 @@ fn finish_exec(s: &mut Session, executed: Executed) -> SessionResult {
         }
         let reply_at = s.out.bytes.len();
         let run = match command.exec_mode {
-            ExecMode::BlockingPool => s.need_acked().and_then(|()| s.need_blocking_pool()),
+            ExecMode::BlockingPool => s.require_acked().and_then(|()| s.require_blocking_pool()),
             _ => Ok(()),
         };
         let run = run.map_err(Stop::from);

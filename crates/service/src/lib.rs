@@ -38,15 +38,15 @@ pub mod service;
 pub mod shard;
 mod temp_checkpoints;
 
+pub use firn_kv::chunk;
+pub use firn_kv::state::key_counts::summary::KeySummary;
+pub use firn_kv::state::maxmemory;
 pub use firn_redis::pubsub::message;
-pub use firn_redis::state::key_counts::summary::KeySummary;
-pub use firn_redis::state::maxmemory;
-pub use firn_redis::wire::chunk;
-pub use firn_store::access::Caller;
+pub use firn_store::access::{self, Caller};
 pub use firn_store::idempotency::IdempotencyKey;
 pub use firn_store::{
-    access, agreement, backend as store, backoff, budget, dedup, error, expiry, fingerprint,
-    limits, range, standing, txn,
+    agreement, backend as store, backoff, budget, dedup, error, expiry, fingerprint, limits, range,
+    standing, txn,
 };
 pub use service::{
     Consistency, Core, DEFAULT_NAMESPACE, INLINE_WRITE_BYTES, Parts, Service, durability_name,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use firn_api::limits::Limits;
 use firn_io::clock::{Clock as _, SystemClock};
-use firn_redis::storage::kind::is_type_name;
+use firn_kv::storage::kind::is_type_name;
 
 use crate::error::Result;
 use crate::messages::note;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use firn_kv::meter::cost;
+use firn_kv::storage::string_value::StringEdit;
 use firn_store::budget::Usage;
 
 use crate::context::{Context, max_bulk};
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::meter::cost;
 use crate::pubsub::event::notify;
-use crate::storage::string_value::StringEdit;
 use crate::syntax::args::{Args, int};
 
 const BAD_OFFSET: CommandError = command_error("ERR bit offset is not an integer or out of range");

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use firn_kv::storage::type_name;
+
 use crate::context::Context;
 use crate::context::wait::{WaitKind, WaitSpec};
 use crate::error::{CommandError, CommandResult, NOT_AN_INTEGER, command_error};
 use crate::reply::Proto;
 use crate::state::Redis;
-use crate::storage::type_name;
 use crate::syntax::args::{Args, integer};
 
 /// Longer timeouts are treated as none.

@@ -3,21 +3,19 @@
 use std::ops::Bound;
 
 use firn_api::limits::DEFAULT_PAGE_ENTRIES;
+use firn_kv::storage::document::{Document, is_document};
+use firn_kv::storage::segments::{DAMAGED, Segmented, is_segmented};
+use firn_kv::txn::scan::scan_range;
 use firn_replica::shard::Span;
 use firn_store::backend::write::durability_name;
-use firn_store::range::{
-    Bounds, bounds_of, span_of, {self},
-};
+use firn_store::range::{self, Bounds, bounds_of, span_of};
 
-use crate::commands::keys::scan_range;
 use crate::commands::strings::Unit;
 use crate::context::Context;
 use crate::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
 use crate::pubsub::event::notify;
-use crate::storage::document::{Document, is_document};
-use crate::storage::segments::{DAMAGED, Segmented, is_segmented};
 use crate::syntax::args::{Args, integer};
 
 pub(crate) const NOT_IN_MULTI: CommandError =

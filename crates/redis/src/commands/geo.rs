@@ -5,10 +5,11 @@
 
 use std::ops::Bound;
 
+use firn_kv::storage::zset::{MemberRange, SortedSet};
+
 use crate::commands::zset::{AddOptions, add, float, replace};
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::storage::zset::{MemberRange, SortedSet};
 use crate::syntax::args::{Args, int};
 
 /// Bits per coordinate.

@@ -1,12 +1,10 @@
 //! Hash commands.
-//!
-//! A stored field value starts with a tag byte: 0, or 1 followed by the expiry time (u64, Unix milliseconds). A field
-//! that expires also has an entry in the TTL index ([`ttl_index`]), and its hash's `meta` is the byte 1.
 
 use std::cell::Cell;
 
-use firn_io::codec::get_u64;
-use firn_rdb::ExpiringField;
+use firn_kv::storage::field::{put, remove, stored, value_of};
+use firn_kv::storage::hash::{Fields, expiry_of};
+use firn_kv::storage::{Collection, Type, ttl_index};
 use firn_store::backend::ScopedNamespace;
 
 use crate::commands::reply_limit::RepeatLimit;
@@ -15,39 +13,11 @@ use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::pubsub::event::notify;
 use crate::reply::{Proto, ReplyBuffer};
-use crate::storage::hash::Fields;
-use crate::storage::short_bytes::{ShortBytes, concat};
-use crate::storage::{Collection, Type, ttl_index};
 use crate::syntax::args::{Args, int};
 use crate::syntax::number::Parsed;
 
-pub use crate::storage::hash::expiry_of;
-
 /// A plain read of all fields of a larger hash leaves out expired ones without deleting them, so that it can stream.
 const MAX_FIELDS_READ_IN_TRANSACTION: u64 = 10_000;
-
-/// Decodes a stored field value. Returns `None` if the field has expired.
-pub(crate) fn value_of(stored: &[u8], now_ms: u64) -> Option<&[u8]> {
-    match stored.split_first()? {
-        (0, value) => Some(value),
-        (_, rest) => {
-            let expires_at = get_u64(rest, 0)?;
-            (expires_at > now_ms).then(|| &rest[8..])
-        }
-    }
-}
-
-/// The stored value of a field that expires, with another expiry.
-pub fn with_expiry(expiring: &[u8], at_ms: u64) -> Vec<u8> {
-    stored(&expiring[1 + size_of::<u64>()..], Some(at_ms)).to_vec()
-}
-
-pub(crate) fn stored(value: &[u8], expires_at: Option<u64>) -> ShortBytes {
-    match expires_at {
-        Some(at) => concat([&[1], &at.to_le_bytes(), value]),
-        None => concat([&[0], value]),
-    }
-}
 
 pub(crate) fn fetch(s: &mut Context, key: &[u8]) -> Result<Option<Fields>, CommandError> {
     Fields::fetch(s, key, Type::Hash)
@@ -138,66 +108,6 @@ pub(crate) fn field_of(
         Err(CommandError::Error(_)) => Ok(None),
         Err(stop) => Err(stop),
     }
-}
-
-/// Writes a field without an expiry. Returns whether it is new, or had expired.
-pub(crate) fn put(
-    s: &mut Context,
-    hash: &mut Fields,
-    field: &[u8],
-    value: &[u8],
-) -> Result<bool, CommandError> {
-    let has_expired = forget_expiry(s, hash, field)?;
-    Ok(hash.put(s, field, &stored(value, None))? || has_expired)
-}
-
-/// Removes a field. Returns whether it existed and had not expired.
-pub(crate) fn remove(
-    s: &mut Context,
-    hash: &mut Fields,
-    field: &[u8],
-) -> Result<bool, CommandError> {
-    let has_expired = forget_expiry(s, hash, field)?;
-    Ok(hash.remove(s, field)? && !has_expired)
-}
-
-/// Removes a field's TTL index entry, before the field is deleted or overwritten. Returns whether it has expired.
-fn forget_expiry(s: &mut Context, hash: &Fields, field: &[u8]) -> Result<bool, CommandError> {
-    if hash.0.meta.is_empty() {
-        return Ok(false);
-    }
-    let Some(at) = hash.get(s, field)?.as_deref().and_then(expiry_of) else {
-        return Ok(false);
-    };
-    ttl_index::remove(s, (&hash.0.key, field), at)?;
-    Ok(at <= s.field_time_ms())
-}
-
-/// Writes a field with an optional expiry, unless it has already expired.
-pub(crate) fn put_expiring(
-    s: &mut Context,
-    hash: &mut Fields,
-    (field, value, expires_at): &ExpiringField,
-) -> CommandResult {
-    if expires_at.is_none_or(|at| at > s.time_ms()) {
-        hash.put(s, field, &stored(value, *expires_at))?;
-        index_expiry(s, hash, field, None, *expires_at)?;
-    }
-    Ok(())
-}
-
-pub(crate) fn index_expiry(
-    s: &mut Context,
-    hash: &mut Fields,
-    field: &[u8],
-    old: Option<u64>,
-    at: Option<u64>,
-) -> CommandResult {
-    let Some(at) = at else {
-        return Ok(());
-    };
-    hash.0.meta = ShortBytes::from_slice(&[1]);
-    ttl_index::insert(s, (&hash.0.key, field), old, at)
 }
 
 /// Indexes the expiring fields of a renamed or copied hash under its new key `to`. `hash` is read from `ns`.

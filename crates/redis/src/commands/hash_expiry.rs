@@ -1,17 +1,16 @@
 //! Commands for the expiry of hash fields.
 
-use crate::commands::hash::{
-    delete_if_all_expired, expiry_of, fetch, fetch_or_new, index_expiry, put, remove, store_with,
-    stored, value_of, view,
-};
+use firn_kv::storage::field::{index_expiry, put, remove, stored, value_of};
+use firn_kv::storage::hash::{Fields, expiry_of};
+use firn_kv::storage::{Type, ttl_index};
+use firn_kv::txn::expired_fields::MAX_DELETED_FIELDS;
+
+use crate::commands::hash::{delete_if_all_expired, fetch, fetch_or_new, store_with, view};
 use crate::commands::reply_limit::RepeatLimit;
 use crate::commands::strings::Unit;
 use crate::context::Context;
-use crate::context::expired_fields::MAX_DELETED_FIELDS;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::pubsub::event::notify;
-use crate::storage::hash::Fields;
-use crate::storage::{Type, ttl_index};
 use crate::syntax::args::{Args, int, integer};
 
 /// Exclusive upper bound of a field's expiry time, in Unix milliseconds.

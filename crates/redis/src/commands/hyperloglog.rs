@@ -7,10 +7,10 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use firn_io::codec::get_u64;
+use firn_kv::meter::cost;
 
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error};
-use crate::meter::cost;
 use crate::pubsub::event::notify;
 use crate::syntax::args::Args;
 

@@ -4,13 +4,13 @@
 //! goes on in [steps](crate::request::drop_steps), each of which is a transaction. The last one drops the index.
 //! So after a failure the index is still there, with the documents that are left, and the command can be sent again.
 
+use firn_kv::storage::document::meter::JsonMeter;
+use firn_kv::txn::scan::scan_range;
 use firn_replica::shard::Span;
 use firn_search::Document;
 use firn_store::budget::Usage;
 use firn_store::range::bounds_of_span;
 
-use crate::commands::json::meter::JsonMeter;
-use crate::commands::keys::scan_range;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error};
 use crate::pubsub::event::notify;
@@ -82,7 +82,7 @@ fn delete(
         };
         bytes_left = bytes_left.saturating_sub(key.len() + content.bytes());
         let document =
-            JsonMeter::new().run(context, |meter| Document::new(schema, &content, meter))?;
+            JsonMeter::default().run(context, |meter| Document::new(schema, &content, meter))?;
         if document.is_valid()
             && let Some(found) = context.fetch_metadata(&key)?
         {

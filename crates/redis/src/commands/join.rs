@@ -7,13 +7,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use crate::context::Context;
+use firn_kv::Transaction;
+use firn_kv::meter::cost;
+use firn_kv::storage::cursor::{Cursor, PAGE_BYTES};
+use firn_kv::storage::hash::{Fields, read_row, row_of};
+use firn_kv::storage::zset::read_score;
+use firn_kv::storage::{Collection, Elements, Type, prefix_bounds};
+
 use crate::error::{CommandError, CommandResult, WRONG_TYPE};
-use crate::meter::cost;
-use crate::storage::cursor::{Cursor, PAGE_BYTES};
-use crate::storage::hash::{Fields, read_row, row_of};
-use crate::storage::zset::read_score;
-use crate::storage::{Collection, Elements, Type, prefix_bounds};
 use crate::syntax::args::{Args, integer};
 
 /// Redis keeps up to this many integers in an intset, which has them in numeric order.
@@ -56,7 +57,7 @@ impl Input {
 }
 
 /// Returns the members in numeric order, if Redis would store the set as an intset.
-pub(crate) fn intset(s: &mut Context, set: &Fields) -> Result<Option<Vec<i64>>, CommandError> {
+pub(crate) fn intset(s: &mut Transaction, set: &Fields) -> Result<Option<Vec<i64>>, CommandError> {
     let mut is_intset = set.0.kind == Type::Set && set.len() <= MAX_INTSET_LEN;
     let mut all = Vec::new();
     if is_intset {
@@ -84,7 +85,7 @@ pub(crate) struct Joined {
 impl Joined {
     /// Reads the metadata of the inputs. They must be sets or, if `has_scores`, sorted sets.
     pub(crate) fn open(
-        s: &mut Context,
+        s: &mut Transaction,
         keys: Args<'_>,
         join: Join,
         has_scores: bool,
@@ -134,10 +135,10 @@ impl Joined {
     /// Visits each member of the result until `visit` returns `false`.
     pub(crate) fn each(
         &self,
-        s: &mut Context,
-        mut visit: impl FnMut(&mut Context, &[u8], &Scores) -> Result<bool, CommandError>,
+        s: &mut Transaction,
+        mut visit: impl FnMut(&mut Transaction, &[u8], &Scores) -> Result<bool, CommandError>,
     ) -> CommandResult {
-        let visit = |s: &mut Context, member: &[u8], scores: &mut Scores| {
+        let visit = |s: &mut Transaction, member: &[u8], scores: &mut Scores| {
             s.spend(cost::ELEMENT + scores.len() * cost::COMPARISON)?;
             // The order of a floating-point sum changes its result. Redis starts with the smallest input.
             scores.sort_unstable_by_key(|(position, _)| (self.lens[*position], *position));
@@ -162,7 +163,7 @@ impl Joined {
     }
 
     /// Counts the members of the result, up to `limit` unless that is 0.
-    pub(crate) fn count(&self, s: &mut Context, limit: usize) -> Result<usize, CommandError> {
+    pub(crate) fn count(&self, s: &mut Transaction, limit: usize) -> Result<usize, CommandError> {
         let mut count = 0;
         self.each(s, |_, _, _| {
             count += 1;
@@ -173,14 +174,14 @@ impl Joined {
 
     fn probe(
         &self,
-        s: &mut Context,
-        mut visit: impl FnMut(&mut Context, &[u8], &mut Scores) -> Result<bool, CommandError>,
+        s: &mut Transaction,
+        mut visit: impl FnMut(&mut Transaction, &[u8], &mut Scores) -> Result<bool, CommandError>,
     ) -> CommandResult {
         let Some((first, others)) = self.inputs.split_first() else {
             return Ok(());
         };
         let mut scores = Vec::new();
-        let mut test = |s: &mut Context, member: &[u8], value: &[u8]| {
+        let mut test = |s: &mut Transaction, member: &[u8], value: &[u8]| {
             scores.clear();
             for other in others {
                 match (other.set.get(s, member)?, self.join) {
@@ -205,8 +206,8 @@ impl Joined {
 
     fn merge(
         &self,
-        s: &mut Context,
-        mut visit: impl FnMut(&mut Context, &[u8], &mut Scores) -> Result<bool, CommandError>,
+        s: &mut Transaction,
+        mut visit: impl FnMut(&mut Transaction, &[u8], &mut Scores) -> Result<bool, CommandError>,
     ) -> CommandResult {
         let is_external = |input: &&Input| input.set.0.external().is_some();
         let external = self.inputs.iter().filter(is_external).count();
@@ -266,7 +267,11 @@ enum Source<'c> {
 
 impl<'c> Source<'c> {
     /// Opens an input of a merge that has this many `external` inputs.
-    fn new(s: &mut Context, set: &'c Collection, external: usize) -> Result<Self, CommandError> {
+    fn new(
+        s: &mut Transaction,
+        set: &'c Collection,
+        external: usize,
+    ) -> Result<Self, CommandError> {
         let Elements::Inline(table) = &set.rows else {
             let all = prefix_bounds(b"m");
             let page_bytes = UNION_PAGES_BYTES / external;
@@ -287,7 +292,7 @@ impl<'c> Source<'c> {
         Ok(Self::Inline { rest, is_started })
     }
 
-    fn advance(&mut self, s: &mut Context) -> Result<bool, CommandError> {
+    fn advance(&mut self, s: &mut Transaction) -> Result<bool, CommandError> {
         match self {
             Self::Inline { rest, is_started } => {
                 if std::mem::replace(is_started, true) {

@@ -4,34 +4,31 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use firn_engine::ScanOptions;
+use firn_kv::databases::database_name;
+use firn_kv::meter::cost;
+use firn_kv::state::key_counts::MAX_EXACT_COUNT;
+use firn_kv::storage::{Collection, type_name};
+use firn_kv::txn::scan::{random_key, scan_range};
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::expiry::Expiry;
-use firn_store::range::{Bounds, EntryRef, Range, bounds_of, span_of};
-use firn_store::txn::scans::Examined;
+use firn_store::range::{Bounds, EntryRef, Range, bounds_of};
 
 use crate::commands::hash;
 use crate::commands::scan_options::{INVALID_CURSOR, PageOptions, write_page};
 use crate::commands::strings::Unit;
-use crate::context::shard_reads::KeyScan;
 use crate::context::{Context, KeyEntry};
 use crate::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, command_error, command_error_with,
 };
-use crate::meter::cost;
 use crate::object::encoding;
 use crate::pubsub::event::notify;
 use crate::reply::ReplyBuffer;
 use crate::reply::items::Items;
-use crate::state::key_counts::MAX_EXACT_COUNT;
-use crate::storage::{Collection, type_name};
 use crate::syntax::args::{Args, int, integer};
-use crate::syntax::databases::database_name;
 use crate::syntax::glob;
 
 const NO_SUCH_KEY: CommandError = command_error("ERR no such key");
-/// `RANDOMKEY` picks one of this many consecutive keys.
-const SAMPLE_WINDOW: usize = 64;
 
 // ---- existence ----------------------------------------------------------------------------------
 
@@ -349,7 +346,7 @@ fn database_or_new(s: &Context, db: usize) -> Result<ScopedNamespace, CommandErr
     if let Some(ns) = s.database(db) {
         return Ok(ns);
     }
-    s.need_blocking_pool()?;
+    s.require_blocking_pool()?;
     Ok(s.redis()
         .namespace_or_create(s.caller(), &database_name(db))?)
 }
@@ -435,76 +432,6 @@ fn copy_into(
 }
 
 // ---- scans --------------------------------------------------------------------------------------
-
-/// Visits the keys in a range until `visit` returns `false`. Inside a transaction, includes its own writes. If
-/// the command has a snapshot, reads from that, and `ns` must be the selected database.
-pub(crate) fn scan_range(
-    s: &Context,
-    ns: &ScopedNamespace,
-    bounds: Bounds,
-    reverse: bool,
-    keys_only: bool,
-    visit: &mut dyn FnMut(EntryRef<'_>) -> Result<bool, CommandError>,
-) -> CommandResult {
-    s.txn
-        .needs_fresh_state
-        .store(true, std::sync::atomic::Ordering::Relaxed);
-    if let Some(reads) = s.shard_reads_of(ns) {
-        let scan = KeyScan {
-            ns: ns.clone(),
-            span: span_of(&bounds),
-            reverse,
-            keys_only,
-        };
-        return s.scan_shard_keys(reads, scan, visit);
-    }
-    let write_set = s.txn.write_set.as_ref();
-    let pending_writes = write_set.map(|writes| writes.within(ns.id(), &bounds));
-    let is_emptied = write_set.is_some_and(|write_set| write_set.is_emptied(ns.id()));
-    let mut examined = Examined::new(span_of(&bounds), reverse);
-    let read_at = write_set.filter(|_| !is_emptied).map(|_| {
-        let db = s.store().engine();
-        s.txn.scans.lock().begin(&db);
-        db.newest_seqno()
-    });
-    let mut iter = s.open_fenced(ns, bounds, |(start, end)| {
-        let options = ScanOptions {
-            start,
-            end,
-            reverse,
-            keys_only,
-        };
-        Ok(match &s.snapshot {
-            Some(snapshot) => s.store().iter_snapshot(ns, options, snapshot)?,
-            None => s.store().iter_range(ns, options, pending_writes)?,
-        })
-    })?;
-    if is_emptied {
-        // The permission check above still applies: the pending writes may be another user's.
-        iter = iter.without_stored();
-    }
-    let mut visited = Ok(true);
-    while let Some(entry) = iter.next()? {
-        let is_stored = entry.version != 0;
-        if is_stored
-            && write_set.is_some_and(|write_set| write_set.is_range_deleted(ns.id(), entry.key))
-        {
-            continue;
-        }
-        examined.visit(&entry);
-        s.first_deadline.record(entry.expires_at_ms);
-        visited = visit(entry);
-        if !matches!(visited, Ok(true)) {
-            examined.stop_at(entry.key);
-            break;
-        }
-    }
-    // An error depends on what was read, too.
-    if let Some(at) = read_at {
-        s.txn.scans.lock().add(ns.namespace.id(), &examined, at);
-    }
-    visited.map(drop)
-}
 
 pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
     let pattern = args.get(1);
@@ -613,52 +540,6 @@ pub(crate) fn randomkey(s: &mut Context, _: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// A random key of the selected database within `bounds`, if there is one.
-pub fn random_key(s: &Context, bounds: &Bounds) -> Result<Option<Vec<u8>>, CommandError> {
-    let ns = s.ns.clone();
-    let mut ends = [None, None];
-    for (end, reverse) in ends.iter_mut().zip([false, true]) {
-        scan_range(s, &ns, bounds.clone(), reverse, true, &mut |entry| {
-            *end = Some(entry.key.to_vec());
-            Ok(false)
-        })?;
-    }
-    let [Some(first), Some(last)] = ends else {
-        return Ok(None);
-    };
-    // Seek to a random point between the first and the last key, then pick among the next few keys. This roughly evens
-    // out the odds of clustered and isolated keys.
-    let common = first.iter().zip(&last).take_while(|(a, b)| a == b).count();
-    let number = |key: &[u8]| {
-        let bytes = key[common..].iter().copied().chain(std::iter::repeat(0));
-        bytes
-            .take(8)
-            .fold(0_u64, |value, byte| value << 8 | u64::from(byte))
-    };
-    let low = number(&first);
-    let high = number(&last).max(number(&first));
-    let random = s.store().random();
-    let span = u128::from(high - low) + 1;
-    let point = low + (u128::from(random) % span) as u64;
-    let mut from = first[..common].to_vec();
-    from.extend((0..8).rev().map(|i| (point >> (8 * i)) as u8));
-    // Collect candidates from that point on, wrapping around to the first key if there are too few.
-    let mut candidates: Vec<Vec<u8>> = Vec::new();
-    let from = from.max(first.clone());
-    for (start, is_second) in [(from.clone(), false), (first, true)] {
-        let rest = (Bound::Included(start), bounds.1.clone());
-        scan_range(s, &ns, rest, false, true, &mut |entry| {
-            if candidates.len() == SAMPLE_WINDOW || is_second && entry.key >= from.as_slice() {
-                return Ok(false);
-            }
-            candidates.push(entry.key.to_vec());
-            Ok(true)
-        })?;
-    }
-    let at = s.store().random() as usize % candidates.len().max(1);
-    Ok(candidates.into_iter().nth(at))
-}
-
 // ---- the whole database -------------------------------------------------------------------------
 
 pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
@@ -669,13 +550,13 @@ pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
             ns.scope.need_range(Right::Read, &[], None)?;
             Some(reads.count(&ns)?).filter(|keys| *keys > MAX_EXACT_COUNT)
         }
-        None => s.open_fenced(&ns, all(), |_| Ok(s.redis().estimated_count(&ns)?))?,
+        None => s.open_fenced(&ns, all(), |_| Ok(s.kv().estimated_count(&ns)?))?,
     };
     let count = if let Some(estimate) = estimate {
         estimate
     } else if s.txn.write_set.is_none() {
         s.open_fenced(&ns, all(), |_| {
-            Ok(s.redis().exact_count(&ns, &s.first_deadline)?)
+            Ok(s.kv().exact_count(&ns, &s.first_deadline)?)
         })?
     } else {
         let mut count = 0;
@@ -772,14 +653,14 @@ pub(crate) fn database_index(s: &Context, text: &[u8]) -> Result<usize, CommandE
     }
     usize::try_from(index)
         .ok()
-        .filter(|&index| index < s.redis().database_count())
+        .filter(|&index| index < s.kv().database_count())
         .ok_or(command_error("ERR DB index is out of range"))
 }
 
 pub(crate) fn select(s: &mut Context, args: Args<'_>) -> CommandResult {
     let index = database_index(s, args.get(1))?;
     if !s.select(index) {
-        s.need_blocking_pool()?;
+        s.require_blocking_pool()?;
         s.redis()
             .namespace_or_create(s.caller(), &database_name(index))?;
         s.select(index);

@@ -49,7 +49,7 @@ pub(crate) fn lcs(s: &mut Context, args: Args<'_>) -> CommandResult {
         ));
     }
     if a.len() * b.len() > 1 << 16 {
-        s.need_blocking_pool()?;
+        s.require_blocking_pool()?;
     }
     let width = b.len() + 1;
     s.memory().add((a.len() + 1) * width * size_of::<u32>())?;

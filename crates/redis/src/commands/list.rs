@@ -2,12 +2,13 @@
 //!
 //! Blocking commands reply null here if there is no element. The front end then blocks the client and reruns them.
 
+use firn_kv::storage::list::{End, List, range_of};
+
 use crate::context::Context;
 use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::pubsub::event::notify;
 use crate::reply::ReplyBuffer;
-use crate::storage::list::{End, List, range_of};
 use crate::syntax::args::{Args, int};
 
 /// In milliseconds, a longer timeout would be close to overflowing an `i64`.

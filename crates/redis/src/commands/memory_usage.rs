@@ -1,10 +1,11 @@
 //! `MEMORY USAGE`: estimates the bytes of a key and its value, before compression.
 
+use firn_kv::object::by_type;
+use firn_kv::object::by_type::descriptor::{ENTRY_OVERHEAD_BYTES, Sample};
+use firn_kv::storage::Collection;
+
 use crate::context::{Context, KeyPart};
 use crate::error::{CommandResult, SYNTAX};
-use crate::object::by_type;
-use crate::object::by_type::descriptor::{ENTRY_OVERHEAD_BYTES, Sample};
-use crate::storage::Collection;
 use crate::syntax::args::{Args, int};
 
 /// Number of elements that are measured without `SAMPLES`.

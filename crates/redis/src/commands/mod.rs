@@ -24,4 +24,6 @@ pub(crate) mod strings;
 pub(crate) mod zset;
 
 #[cfg(test)]
+mod paged_tests;
+#[cfg(test)]
 mod tests;

@@ -1,8 +1,9 @@
 //! Options and replies of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.
 
+use firn_kv::storage::hash::Pair;
+
 use crate::context::Context;
 use crate::error::{CommandError, SYNTAX, command_error};
-use crate::storage::hash::Pair;
 use crate::syntax::args::{Args, int};
 use crate::syntax::glob;
 

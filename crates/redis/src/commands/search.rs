@@ -51,7 +51,7 @@ fn checked_name(name: &[u8]) -> Result<Vec<u8>, CommandError> {
 }
 
 pub(crate) fn create(context: &mut Context, args: Args<'_>) -> CommandResult {
-    context.need_transaction()?;
+    context.require_transaction()?;
     let name = checked_name(args.get(1))?;
     let arguments = args.from(2).iter().map(<[u8]>::to_vec).collect();
     let index = Index::new(
@@ -63,7 +63,7 @@ pub(crate) fn create(context: &mut Context, args: Args<'_>) -> CommandResult {
     .map_err(error_of)?;
     index.require(&context.ns, Right::Write)?;
     context.require_format_version(formats::DOCUMENTS)?;
-    context.need_blocking_pool()?;
+    context.require_blocking_pool()?;
     context.store().create_system_namespace(DEFINITIONS)?;
     let definitions = context.definitions()?;
     if definitions.find(&index.namespace, &index.name).is_some() {
@@ -85,7 +85,7 @@ pub(crate) fn create(context: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 fn definitions_to_change(context: &mut Context) -> Result<Arc<Definitions>, CommandError> {
-    context.need_transaction()?;
+    context.require_transaction()?;
     require_some_key(&context.ns, Right::Write)?;
     context.definitions()
 }
@@ -275,7 +275,7 @@ pub(crate) fn search(context: &mut Context, args: Args<'_>) -> CommandResult {
              its own, or in a pipeline without MULTI",
         ));
     }
-    context.need_blocking_pool()?;
+    context.require_blocking_pool()?;
     *context.txn.needs_fresh_state.get_mut() = true;
     let task = Task::new(context, args)?;
     let store = Arc::clone(context.store());

@@ -1,5 +1,8 @@
 //! Set commands.
 
+use firn_kv::storage::Type;
+use firn_kv::storage::hash::Fields;
+
 use crate::commands::join::{Join, Joined, intset};
 use crate::commands::list::{count_of, counted_keys};
 use crate::commands::scan_options::{PageOptions, write_page};
@@ -7,8 +10,6 @@ use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::pubsub::event::notify;
 use crate::reply::ReplyBuffer;
-use crate::storage::Type;
-use crate::storage::hash::Fields;
 use crate::syntax::args::{Args, int};
 
 /// The error for a `numkeys` that exceeds the number of arguments.

@@ -2,19 +2,20 @@
 
 use std::cmp::Ordering;
 
+use firn_kv::meter::cost;
+use firn_kv::storage::hash::Fields;
+use firn_kv::storage::list::{End, List};
+use firn_kv::storage::zset::{MemberRange, SortedSet};
+use firn_kv::storage::{Collection, Type};
+
 use crate::commands::hash::field_of;
 use crate::commands::zset::float;
 use crate::context::{Context, max_request};
 use crate::error::{
     CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error, command_error_with,
 };
-use crate::meter::cost;
 use crate::pubsub::event::notify;
 use crate::reply::ReplyBuffer;
-use crate::storage::hash::Fields;
-use crate::storage::list::{End, List};
-use crate::storage::zset::{MemberRange, SortedSet};
-use crate::storage::{Collection, Type};
 use crate::syntax::args::{Args, int};
 
 /// Bytes that the shortest value takes in a reply.

@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
+use firn_kv::meter::cost;
+use firn_kv::storage::string_value::StringEdit;
 use firn_store::expiry::Expiry;
 
 use crate::context::{Context, KeyEntry, max_bulk, max_request};
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::meter::cost;
 use crate::pubsub::event::notify;
-use crate::storage::string_value::StringEdit;
 use crate::syntax::args::{Args, int};
 use crate::syntax::number::Parsed;
 
@@ -233,7 +233,7 @@ pub(crate) fn set(s: &mut Context, args: Args<'_>) -> CommandResult {
     if options.is_blind() && !is_past {
         return blind_set(s, key, value, expires_at);
     }
-    s.need_transaction()?;
+    s.require_transaction()?;
     let reads_old_value = options.get || matches!(options.condition, Some(c) if c.compares());
     let found = if reads_old_value {
         s.fetch_string(key)?
@@ -396,8 +396,8 @@ pub(crate) fn mget(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.charge_replies()
     };
     if s.txn.write_set.is_none() && keys.len() > MAX_NONBLOCKING_KEYS {
-        s.need_acked()?;
-        s.need_blocking_pool()?;
+        s.require_acked()?;
+        s.require_blocking_pool()?;
     }
     s.take_snapshot()?;
     s.out.array(keys.len());

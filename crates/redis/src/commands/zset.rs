@@ -3,6 +3,11 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use firn_kv::meter::cost;
+use firn_kv::storage::hash::Fields;
+use firn_kv::storage::list::range_of;
+use firn_kv::storage::short_bytes::ShortBytes;
+use firn_kv::storage::zset::{MemberRange, SortedSet, read_score};
 use smallvec::SmallVec;
 
 use crate::commands::join::{Join, Joined, Scores};
@@ -11,13 +16,8 @@ use crate::commands::scan_options::{PageOptions, write_page};
 use crate::context::Context;
 use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
-use crate::meter::cost;
 use crate::pubsub::event::notify;
 use crate::reply::{Proto, ReplyBuffer};
-use crate::storage::hash::Fields;
-use crate::storage::list::range_of;
-use crate::storage::short_bytes::ShortBytes;
-use crate::storage::zset::{MemberRange, SortedSet, read_score};
 use crate::syntax::args::{Args, int};
 
 /// A member and its score.

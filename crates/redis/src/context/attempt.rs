@@ -1,44 +1,23 @@
-//! Runs commands inside a transaction attempt: reads are added to the read set, and writes to the write set.
+//! Runs the atomic steps of a job inside an attempt of the executor.
 
-use firn_engine::{Condition, ReadSet, SelectPart, SeqNo};
+use firn_engine::ReadSet;
 use firn_replica::shard::Span;
-use firn_store::access::Right;
-use firn_store::backend::ScopedNamespace;
 use firn_store::backend::history::may_have_written;
 use firn_store::budget::COUNTED_REPLY_BYTES;
-use firn_store::limits;
-use firn_store::txn::job::Txn;
 use firn_store::txn::scans::Examined;
 
-use super::{Context, ErrorStats, KeyEntry, KeyPart, Watched};
+use super::{Context, ErrorStats, Watched};
 use crate::error::{CommandError, CommandResult, Wait, read_or_stop};
 
 impl Context {
-    /// Borrows the state of an attempt until [`give_back`](super::Transaction::give_back).
-    #[inline]
-    pub(crate) fn enter(&mut self, attempt: &mut Txn) {
-        self.txn.borrow_from(attempt);
-        self.may_block = attempt.may_block;
-        self.load_fence();
-        self.fence.is_strict = attempt.was_refused;
-    }
-
     /// Discards the replies, events and statistics of an earlier attempt.
     pub(crate) fn discard_results(&mut self) {
+        self.txn.forget_attempt();
         self.out.bytes.clear();
-        self.events.clear();
-        self.expired_fields.forget();
-        self.first_deadline.take();
-        self.txn.instant.rewind_random();
         self.scripts.calls.clear();
-        self.lookups.hits = 0;
-        self.lookups.misses = 0;
         self.scripts.errors = ErrorStats::default();
-        self.txn.reply_with_version = false;
-        self.txn.lacks_indexes = false;
-        self.subkey_namespace_cache = None;
-        self.meter.unfinished.clear();
-        self.reset_work();
+        self.reply_with_version = false;
+        self.lacks_indexes = false;
     }
 
     /// Runs an atomic step, and appends its writes to the batch. A step that fails leaves nothing but its reads.
@@ -104,19 +83,6 @@ impl Context {
         self.depth > 1
     }
 
-    /// Stops the command, to be rerun in the next attempt, if it needs the version of a write that has none yet.
-    pub(crate) fn require_version(&self, key: &[u8]) -> CommandResult {
-        self.require_version_in(&self.ns, key)
-    }
-
-    /// Like `require_version`, in another namespace.
-    pub(crate) fn require_version_in(&self, ns: &ScopedNamespace, key: &[u8]) -> CommandResult {
-        match &self.txn.write_set {
-            Some(writes) if writes.is_written_earlier(ns.id(), key) => Err(Wait::Ack.into()),
-            _ => Ok(()),
-        }
-    }
-
     /// Whether a key that was absent when it was watched, and is absent now, may have existed in between. If not, the
     /// transaction depends on it staying unwritten.
     pub(crate) fn has_existed(&mut self, watched: &Watched) -> Result<bool, CommandError> {
@@ -143,117 +109,5 @@ impl Context {
             .get_mut()
             .add(watched.ns.namespace.id(), &key, now);
         Ok(false)
-    }
-
-    /// Reads the newest state of a key, and adds it to the read set. Requires `read` or `write` on the key.
-    pub(crate) fn read_in_txn(
-        &mut self,
-        ns: &ScopedNamespace,
-        key: &[u8],
-    ) -> Result<Option<KeyEntry>, CommandError> {
-        self.read_from(Some(ns), key)
-    }
-
-    /// Like `read_in_txn`. `None` is the selected database.
-    #[inline]
-    pub(super) fn read_from(
-        &mut self,
-        ns: Option<&ScopedNamespace>,
-        key: &[u8],
-    ) -> Result<Option<KeyEntry>, CommandError> {
-        if let Some(known) = self.cached(ns.unwrap_or(&self.ns), key)? {
-            self.record_deadline(known.as_ref());
-            return Ok(known);
-        }
-        let scoped = ns.unwrap_or(&self.ns);
-        if let Err(too_long) = limits::key(self.redis.store.limits(), key)
-            && !scoped.is_system()
-        {
-            return Err(too_long.into());
-        }
-        let found = match self.shard_reads_of(scoped) {
-            Some(reads) => reads
-                .entry(scoped, key, &|len| 0..len)?
-                .map(|part| part.entry),
-            None => self
-                .redis
-                .store
-                .get_newest(scoped, key)?
-                .map(KeyEntry::from),
-        };
-        // The cached reply of a forwarded request may outlive its deadline.
-        if ns.is_none_or(|ns| !ns.is_system()) {
-            self.record_deadline(found.as_ref());
-        }
-        self.add_to_read_set(ns, key, &found)?;
-        Ok(found)
-    }
-
-    /// Like `read_from` in the selected database, for a part of the value.
-    pub(super) fn read_part_in_txn(
-        &mut self,
-        key: &[u8],
-        select: SelectPart<'_>,
-    ) -> Result<Option<KeyPart>, CommandError> {
-        if let Some(known) = self.cached(&self.ns, key)? {
-            return Ok(known.map(KeyPart::from));
-        }
-        let part = match self.shard_reads_of(&self.ns) {
-            Some(reads) => reads.entry(&self.ns, key, select)?,
-            None => self
-                .redis
-                .store
-                .read_part(&self.ns, key, SeqNo::MAX, select)?
-                .map(KeyPart::from),
-        };
-        match (part, &mut self.txn.write_set) {
-            (Some(part), Some(writes)) if part.entry.value.len() < part.len => {
-                if writes.record_partial_read(&self.ns, key, &part.entry) {
-                    let condition = Condition::VersionEquals(SeqNo(part.entry.version));
-                    self.txn.batch.require(&self.ns, key, condition)?;
-                }
-                Ok(Some(part))
-            }
-            (part, _) => {
-                let found = part.map(|part| part.entry);
-                self.add_to_read_set(None, key, &found)?;
-                Ok(found.map(KeyPart::from))
-            }
-        }
-    }
-
-    /// Checks the permission to read a key in a transaction, and returns its entry if the attempt has cached it.
-    #[inline]
-    fn cached(
-        &self,
-        ns: &ScopedNamespace,
-        key: &[u8],
-    ) -> Result<Option<Option<KeyEntry>>, CommandError> {
-        if ns.is_limited() && ns.need(Right::Write, key).is_err() {
-            ns.need(Right::Read, key)?;
-        }
-        self.fence.check_key(ns, key, Right::Read)?;
-        let writes = self.txn.write_set.as_ref();
-        Ok(writes.and_then(|writes| writes.get(ns.id(), key)))
-    }
-
-    #[inline]
-    fn add_to_read_set(
-        &mut self,
-        ns: Option<&ScopedNamespace>,
-        key: &[u8],
-        found: &Option<KeyEntry>,
-    ) -> CommandResult {
-        let ns = ns.unwrap_or(&self.ns);
-        if let Some(writes) = &mut self.txn.write_set {
-            if !self.txn.skips_read_set {
-                let condition = found.as_ref().map_or(Condition::Absent, |found| {
-                    Condition::VersionEquals(SeqNo(found.version))
-                });
-                self.txn.batch.require(ns, key, condition)?;
-            }
-            writes.record_read(ns, key, found);
-        }
-        Ok(())
     }
 }

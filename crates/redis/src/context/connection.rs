@@ -86,6 +86,4 @@ pub struct Connection {
     pub plain: PlainWrites,
     pub(super) prefetched: Prefetch,
     pub(super) unsynced: Option<Unsynced>,
-    /// Sequence number of the client's last unacknowledged write. Its reads must see that write.
-    pub(super) last_unacked: SeqNo,
 }

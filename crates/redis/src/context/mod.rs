@@ -1,22 +1,11 @@
-//! Execution context of commands: a client's selected database, pending writes and replies.
+//! Execution context of commands: a [`Transaction`], and the state of its Redis client.
 //!
 //! A command runs in one of two kinds of context.
 //!
 //! * **A connection's own context** runs reads, which see the client's earlier writes, acknowledged or not. It also
 //!   collects consecutive plain writes (`SET` without conditions, `MSET`) in one batch (`pending`).
 //! * **The context of a job** runs everything that reads and then writes, inside an attempt of the executor
-//!   (`attempt`). [`Context::fetch`] adds to the read set, and [`Context::put`] and [`Context::delete`] to the
-//!   write set. A command may run several times there, and only its last run counts.
-//!
-//! Its parts do not know the context. The methods that combine them stand in other modules:
-//!
-//! | Part | Methods of [`Context`] |
-//! |---|---|
-//! | [`Connection`] | `pending`, `pipelined_gets` |
-//! | [`Transaction`] | `attempt`, `instant`, `overdue`, `savepoint` |
-//! | [`ExpiredFields`] | `purge` |
-//! | [`fence`] | `ownership` |
-//! | [`shard_reads`] | `over_shards` |
+//!   (`attempt`). A command may run several times there, and only its last run counts.
 //!
 //! **A command that fails** leaves no writes, events or reply bytes: [`Context::run`] rolls back to a savepoint.
 //!
@@ -24,93 +13,46 @@
 
 mod attempt;
 mod connection;
-pub(crate) mod expired_fields;
-pub mod fence;
-mod instant;
 pub mod multi_get;
-mod over_shards;
-mod overdue;
-mod ownership;
 mod pending;
 mod pipelined_gets;
-mod purge;
+pub(crate) mod purge;
+mod replies;
 mod savepoint;
 mod scripts;
-pub mod shard_reads;
 pub(crate) mod supervisor;
-mod transaction;
 pub mod wait;
 
-use std::borrow::Cow;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 pub use connection::{Connection, PlainWrites, Unsynced, Watched, WatchedStream};
-pub use expired_fields::ExpiredFields;
-use firn_api::code::Code;
-use firn_api::limits::Limits;
-use firn_engine::{Durability, SelectPart, formats};
-use firn_store::Store;
-use firn_store::access::{Caller, Right};
-use firn_store::backend::ScopedNamespace;
-use firn_store::budget::{COUNTED_REPLY_BYTES, UNCOUNTED_BYTES, Usage};
+use firn_engine::Durability;
+use firn_kv::Transaction;
+pub use firn_kv::limits::{max_bulk, max_request};
+use firn_store::access::Caller;
+use firn_store::budget::COUNTED_REPLY_BYTES;
 use firn_store::error::Error;
-use firn_store::expiry::Expiry;
-use firn_store::store::overdue::FirstDeadline;
-use firn_store::store::read::CollectionSnapshot;
 pub use firn_store::txn::write_set::{Bytes, KeyEntry, KeyPart, WriteSet};
-use firn_store::txn::write_set::{PendingWrite, ValueKind};
 pub(crate) use scripts::CallOutcome;
 use scripts::ScriptRecord;
 pub use scripts::{CallStats, ErrorStats};
-pub use transaction::Transaction;
 
 use crate::context::wait::WaitSpec;
-use crate::error::{
-    CommandError, CommandResult, Wait, command_error_with, read_or_stop, write_failure,
-};
-use crate::meter::{Meter, Work, cost};
-use crate::pubsub::event::{Event, notify};
+use crate::error::{CommandError, CommandResult, read_or_stop, write_failure};
 use crate::reply::ReplyBuffer;
 use crate::spec::{Command, DataCommand, DataHandler, Table};
 use crate::state::Redis;
-use crate::state::keyspace::Lookups;
-use crate::storage::kind::Type;
 use crate::syntax::args::Args;
-use crate::syntax::databases::database_name;
-
-/// Room for the keys and framing of a request whose value has the largest size.
-const REQUEST_OVERHEAD_BYTES: u64 = 1 << 20;
-/// Stays below the engine's limit for a batch.
-const MAX_REQUEST_BYTES: usize = 500 << 20;
-
-/// Maximum length of an argument, in bytes.
-#[inline]
-pub fn max_bulk(limits: &Limits) -> usize {
-    usize::try_from(limits.value_bytes.max(limits.key_bytes)).unwrap_or(usize::MAX)
-}
-
-/// Maximum size of a request or reply, in bytes. Capped to fit the engine's batch limit of 512 MiB.
-#[inline]
-pub fn max_request(limits: &Limits) -> usize {
-    let limit = limits.body_bytes.max(limits.value_bytes) + REQUEST_OVERHEAD_BYTES;
-    usize::try_from(limit)
-        .unwrap_or(usize::MAX)
-        .min(MAX_REQUEST_BYTES)
-}
 
 /// What a command works on: its caller, its database, its reply and its transaction.
 #[derive(Debug)]
 pub struct Context {
     redis: Arc<Redis>,
-    caller: Caller,
     /// The table of data commands, for scripts.
     pub(crate) commands: &'static Table<DataHandler>,
     /// The reply buffer.
     pub out: ReplyBuffer,
-    /// Index of the selected database.
-    pub db: usize,
-    /// Namespace of the selected database.
-    pub ns: ScopedNamespace,
     /// Durability that a write must reach before it is acknowledged.
     pub durability: Durability,
     /// What lasts from one command of a client to the next.
@@ -118,73 +60,53 @@ pub struct Context {
     /// The transaction of the running command.
     pub txn: Transaction,
     pub(crate) scripts: ScriptRecord,
-    /// The expired fields of hashes that the running command has met.
-    pub expired_fields: ExpiredFields,
-    /// The earliest deadline of the keys that the running command, or the running step of a job, has found.
-    pub first_deadline: FirstDeadline,
-    /// Classes of keyspace notifications to emit, as flags of [`crate::pubsub::event::notify`].
-    pub notify_flags: u32,
-    /// Whether the command runs on a thread that may block.
-    pub may_block: bool,
     /// Grows whenever replies are written, so that a stream can tell its own reply from later ones.
     pub replies: u64,
-    /// The hits and misses of read-only commands.
-    pub lookups: Lookups,
-    /// Events of writes that are not acknowledged yet.
-    pub(crate) events: Vec<Event>,
     /// How many commands are running: a script and its command are two. `MULTI` counts as one.
     depth: u32,
-    /// Whether the running command's reply reveals values that it changes, which requires read permission.
-    shows_values: bool,
-    /// Snapshot for a command that reads more than one entry.
-    pub(crate) snapshot: Option<CollectionSnapshot>,
-    /// A format version that the store is known to have, so that the check is not repeated.
-    known_format_version: u16,
-    /// Cache of the last lookup from a namespace id to the hidden namespace with its subkeys.
-    pub(crate) subkey_namespace_cache: Option<(u32, ScopedNamespace)>,
-    /// Whether the last collection that was read is external. The next read then takes its snapshot first, which saves
-    /// reading the metadata twice.
-    pub(crate) expects_subkeys: bool,
-    /// Memory for encoding metadata, which the next command reuses.
-    pub(crate) metadata_buffer: Vec<u8>,
     /// The wait that the last command declared.
     pub(crate) wait: Option<WaitSpec>,
-    /// The work and memory of the running command.
-    pub(crate) meter: Meter,
-    fence: fence::Fence,
+    /// Whether the running command replies with the version that it writes.
+    reply_with_version: bool,
+    /// Whether the job has found in this attempt that the store has never had an index.
+    pub(crate) lacks_indexes: bool,
+    /// Whether the command runs on keys of several shards, without a transaction.
+    pub is_spread: bool,
+}
+
+impl Deref for Context {
+    type Target = Transaction;
+
+    #[inline]
+    fn deref(&self) -> &Transaction {
+        &self.txn
+    }
+}
+
+impl DerefMut for Context {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut Transaction {
+        &mut self.txn
+    }
 }
 
 impl Context {
     /// Creates the context of a new client.
     pub fn new(redis: Arc<Redis>, caller: Caller, commands: &'static Table<DataHandler>) -> Self {
         Self {
-            ns: redis.store.default_namespace(&caller),
             durability: redis.store.default_durability(),
+            txn: Transaction::new(Arc::clone(&redis.kv), caller),
             redis,
-            caller,
             commands,
             out: ReplyBuffer::new(),
-            db: 0,
             connection: Connection::default(),
-            txn: Transaction::default(),
             scripts: ScriptRecord::default(),
-            expired_fields: ExpiredFields::default(),
-            first_deadline: FirstDeadline::default(),
-            notify_flags: 0,
-            may_block: false,
             replies: 0,
-            lookups: Lookups::default(),
-            events: Vec::new(),
             depth: 0,
-            shows_values: false,
-            snapshot: None,
-            known_format_version: formats::OLDEST,
-            subkey_namespace_cache: None,
-            expects_subkeys: false,
-            metadata_buffer: Vec::new(),
             wait: None,
-            meter: Meter::default(),
-            fence: fence::Fence::default(),
+            reply_with_version: false,
+            lacks_indexes: false,
+            is_spread: false,
         }
     }
 
@@ -194,364 +116,39 @@ impl Context {
         &self.redis
     }
 
-    /// The data.
-    #[inline]
-    pub fn store(&self) -> &Arc<Store> {
-        &self.redis.store
-    }
-
-    /// The caller whose permissions apply.
-    #[inline]
-    pub fn caller(&self) -> &Caller {
-        &self.caller
-    }
-
-    /// Switches to another caller's permissions.
+    /// Switches to another caller's permissions, and discards what was prefetched with the old ones.
     #[inline]
     pub fn set_caller(&mut self, caller: Caller) {
-        self.caller = caller;
-        self.ns = self.redis.store.enter(&self.caller, &self.ns);
+        self.txn.set_caller(caller);
         self.clear_prefetch();
     }
 
-    /// Resets the work counter after the task has yielded, so that earlier work does not count against the next
-    /// command.
+    /// Checks the keys that a command declares, so that it fails the same way whichever of them it would use.
+    ///
+    /// # Errors
+    /// [`CommandError::Fenced`].
     #[inline]
-    pub fn reset_work(&mut self) {
-        self.meter.work = Work::default();
-    }
-
-    /// The namespace of a database, if it exists.
-    #[inline]
-    pub fn database(&self, index: usize) -> Option<ScopedNamespace> {
-        self.redis
-            .store
-            .scoped_namespace(&self.caller, &database_name(index))
-            .ok()
-    }
-
-    /// Selects a database. Returns `false` if its namespace does not exist yet.
-    pub fn select(&mut self, index: usize) -> bool {
-        let Some(ns) = self.database(index) else {
-            return false;
-        };
-        self.ns = ns;
-        self.db = index;
-        true
-    }
-
-    /// Selects a database that must exist.
-    pub fn select_existing(&mut self, index: usize) -> CommandResult {
-        self.ns = match index {
-            0 => self.redis.store.default_namespace(&self.caller),
-            _ => self
-                .redis
-                .store
-                .scoped_namespace(&self.caller, &database_name(index))
-                .map_err(|error| match error.code {
-                    Code::NamespaceNotFound => Error::new(error.code, "the database was dropped"),
-                    _ => error,
-                })?,
-        };
-        self.db = index;
-        Ok(())
-    }
-
-    /// Selects a namespace by name, for namespaces that are not numbered databases.
-    #[inline]
-    pub fn select_namespace(&mut self, name: &str) -> CommandResult {
-        self.ns = self.redis.store.scoped_namespace(&self.caller, name)?;
-        Ok(())
-    }
-
-    /// The namespaces of all databases that exist.
-    pub fn databases(&self) -> impl Iterator<Item = ScopedNamespace> {
-        (0..self.redis.database_count()).filter_map(|index| self.database(index))
-    }
-
-    /// Refreshes the namespace handle, which is stale after a snapshot was installed or the namespace was recreated.
-    #[inline]
-    pub fn look_up_namespace(&mut self) {
-        if let Some(ns) = self.redis.store.replaced(&self.caller, &self.ns) {
-            self.ns = ns;
-        }
-    }
-
-    // ---- preconditions --------------------------------------------------------------------------
-
-    /// Stops the command, to be rerun by the executor, unless it is inside a transaction.
-    pub fn need_transaction(&self) -> CommandResult {
-        match self.txn.write_set {
-            Some(_) => Ok(()),
-            None => Err(CommandError::NeedsTransaction),
-        }
-    }
-
-    /// Stops the command, to be rerun on the blocking pool, unless this thread may block.
-    pub fn need_blocking_pool(&self) -> CommandResult {
-        if self.may_block {
-            Ok(())
-        } else {
-            Err(Wait::BlockingPool.into())
-        }
-    }
-
-    /// Stops the command, to be rerun later, unless all of the client's writes are acknowledged.
-    #[inline]
-    pub fn need_acked(&self) -> CommandResult {
-        match &self.connection.unsynced {
-            None => Ok(()),
-            Some(_) => Err(Wait::Ack.into()),
-        }
-    }
-
-    // ---- data -----------------------------------------------------------------------------------
-
-    /// Reads a key of any type for a read-only command.
-    #[inline]
-    pub fn view(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        let found = if self.txn.write_set.is_some() {
-            self.fetch(key)?
-        } else if let Some(snapshot) = &self.snapshot {
-            self.ns.need(Right::Read, key)?;
-            self.fence.check_key(&self.ns, key, Right::Read)?;
-            snapshot.get(key)?.map(KeyEntry::from)
-        } else {
-            let entry = self
-                .redis
-                .store
-                .read(&self.ns, key, self.connection.last_unacked)?;
-            self.fence.check_key(&self.ns, key, Right::Read)?;
-            self.confirm_fence()?;
-            entry.map(KeyEntry::from)
-        };
-        self.lookups.record(key, found.is_some());
-        self.record_deadline(found.as_ref());
-        Ok(found)
-    }
-
-    /// Like [`Context::view`], for the part of the value that `select` chooses.
-    pub(crate) fn view_part(
-        &mut self,
-        key: &[u8],
-        select: SelectPart<'_>,
-    ) -> Result<Option<KeyPart>, CommandError> {
-        if self.txn.write_set.is_some() {
-            self.require_read_if_revealed(key)?;
-            let part = self.read_part_in_txn(key, select)?;
-            self.lookups.record(key, part.is_some());
-            self.record_deadline(part.as_ref().map(|part| &part.entry));
-            return Ok(part);
-        }
-        self.ns.need(Right::Read, key)?;
-        self.fence.check_key(&self.ns, key, Right::Read)?;
-        let part = match &self.snapshot {
-            Some(snapshot) => snapshot.get_part(key, select)?,
-            None => {
-                let part = self.redis.store.read_part(
-                    &self.ns,
-                    key,
-                    self.connection.last_unacked,
-                    select,
-                )?;
-                self.confirm_fence()?;
-                part
-            }
-        };
-        self.lookups.record(key, part.is_some());
-        self.first_deadline
-            .record(part.as_ref().and_then(|part| part.entry.expires_at_ms));
-        Ok(part.map(KeyPart::from))
-    }
-
-    /// Like [`Context::view`], but may leave out the bytes of a string. For its existence, type, expiry and version.
-    pub(crate) fn view_metadata(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        Ok(self.view_part(key, &|_| 0..0)?.map(|part| part.entry))
-    }
-
-    /// Like [`Context::fetch`], but may leave out the bytes of a string.
-    pub(crate) fn fetch_metadata(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        self.need_transaction()?;
-        self.view_metadata(key)
-    }
-
-    /// Reads a key of any type and adds it to the read set.
-    #[inline]
-    pub fn fetch(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
-        self.require_read_if_revealed(key)?;
-        self.read_from(None, key)
-    }
-
-    /// Requires read permission if the running command's reply reveals the value of `key`.
-    #[inline]
-    fn require_read_if_revealed(&self, key: &[u8]) -> CommandResult {
-        if self.ns.is_limited() && self.shows_values {
-            self.ns.need(Right::Read, key)?;
-        }
-        Ok(())
-    }
-
-    /// Emits the `new` notification if `key` did not exist.
-    fn record_new(&mut self, key: &[u8]) -> CommandResult {
-        if self.fetch_metadata(key)?.is_none() {
-            self.event(notify::NEW, "new", key);
-        }
-        Ok(())
-    }
-
-    /// Writes a string.
-    #[inline]
-    pub fn put(&mut self, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> CommandResult {
-        self.put_as(key, value, expiry, ValueKind::Plain)
-    }
-
-    /// Writes a string or a collection.
-    pub(crate) fn put_as(
-        &mut self,
-        key: &[u8],
-        value: &[u8],
-        expiry: Option<Expiry>,
-        kind: ValueKind,
-    ) -> CommandResult {
-        self.check_size(key, value.len())?;
-        self.spend(cost::bytes(value.len()))?;
-        if kind != ValueKind::Plain {
-            self.require_format_version(
-                Type::of(value).map_or(formats::TYPED, Type::format_version),
-            )?;
-        }
-        if self.notify_flags & notify::NEW != 0 {
-            self.record_new(key)?;
-        }
-        let write = PendingWrite {
-            value: Some(value),
-            kind,
-            expiry,
-        };
-        self.write(key, write)?;
-        self.check_write_set()
-    }
-
-    #[inline]
-    fn write(&mut self, key: &[u8], write: PendingWrite<'_>) -> CommandResult {
-        self.ns.need(Right::Write, key)?;
-        self.fence.check_key(&self.ns, key, Right::Write)?;
-        let writes = self
-            .txn
-            .write_set
-            .as_mut()
-            .ok_or(CommandError::NeedsTransaction)?;
-        writes.insert(&self.ns, key, write);
-        Ok(())
-    }
-
-    /// Fails if the transaction's write set exceeds the size limit.
-    pub(crate) fn check_write_set(&self) -> CommandResult {
-        let limit = max_request(self.redis.store.limits());
-        match &self.txn.write_set {
-            Some(write_set) if write_set.bytes > limit => Err(command_error_with(format!(
-                "ERR a transaction writes at most {limit} bytes: split it into smaller ones"
-            ))),
-            // The write set, its undo log and the batch each have a copy.
-            Some(write_set) if write_set.bytes > UNCOUNTED_BYTES / 4 => {
-                Ok(self.memory().raise(Usage::WriteSet, 3 * write_set.bytes)?)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Requires a format version, and raises that of a single server. A cluster raises it by itself only for
-    /// collections: its operator may still want to roll back, and its shards must all have the same version.
-    #[inline]
-    pub(crate) fn require_format_version(&mut self, version: u16) -> CommandResult {
-        if self.known_format_version >= version {
+    pub fn check_declared_keys<R>(&self, command: &Command<R>, args: Args<'_>) -> CommandResult {
+        if !self.txn.has_fence() {
             return Ok(());
         }
-        let store = &self.redis.store;
-        let current = store.engine().format_level();
-        if current < version {
-            if version > formats::TYPED && store.backend.node().is_some() {
-                let detail = format!(
-                    "this command needs format version {version}, but the cluster has {current}: once all nodes run \
-                     this release, run `firn cluster upgrade`"
-                );
-                return Err(Error::new(Code::Unsupported, detail).into());
-            }
-            self.need_blocking_pool()?;
-            store.require_format_version(version)?;
+        if command.changes_catalog() {
+            return self.txn.require_catalog_shard();
         }
-        self.known_format_version = current.max(version);
-        Ok(())
-    }
-
-    /// Deletes a key.
-    #[inline]
-    pub fn delete(&mut self, key: &[u8]) -> CommandResult {
-        self.write(key, PendingWrite::DELETED)
-    }
-
-    /// Deletes the keys of a namespace in `start..end`. An `end` of `None` is unbounded.
-    pub(crate) fn delete_range(
-        &mut self,
-        ns: &ScopedNamespace,
-        start: Vec<u8>,
-        end: Option<Vec<u8>>,
-    ) -> CommandResult {
-        ns.scope.need_range(Right::Write, &start, end.as_deref())?;
-        self.fence.check_range_delete(ns, &start, end.as_deref())?;
-        self.txn
-            .write_set
-            .as_mut()
-            .ok_or(CommandError::NeedsTransaction)?
-            .remove_range(ns, start, end);
-        Ok(())
-    }
-
-    /// Deletes every key of a namespace.
-    pub fn clear_namespace(&mut self, ns: &ScopedNamespace) -> CommandResult {
-        self.delete_range(ns, Vec::new(), None)?;
-        // The list of namespaces is not part of the read set.
-        *self.txn.needs_fresh_state.get_mut() = true;
-        match self.redis.store.subkeys_of(ns)? {
-            // A shard also has the subkeys of arriving collections, so it leaves all to garbage collection.
-            Some(subkeys) if !self.redis.store.is_sharded() => {
-                self.delete_range(&subkeys, Vec::new(), None)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Fails if the key or the value is too large.
-    #[inline]
-    pub fn check_size(&self, key: &[u8], value_len: usize) -> CommandResult {
-        Ok(self.redis.store.check_size(key, value_len)?)
-    }
-
-    /// Queues a keyspace notification, which is sent once the write is acknowledged.
-    #[inline]
-    pub fn event(&mut self, class: u32, name: &'static str, key: &[u8]) {
-        if self.notify_flags & class != 0 {
-            self.events.push(Event {
-                db: self.db,
-                class,
-                name: Cow::Borrowed(name),
-                key: key.to_vec(),
-            });
-        }
+        let mut uses = command.uses(args);
+        uses.try_for_each(|(right, key)| self.txn.check_fence(key, right))
     }
 
     /// Whether the running command replies with the version that it writes.
     pub(crate) fn replies_with_version(&self) -> bool {
-        self.txn.reply_with_version
+        self.reply_with_version
     }
 
     /// Makes the version of this write the command's reply.
     #[inline]
     pub fn reply_with_version(&mut self) {
-        self.txn.reply_with_version = true;
+        self.reply_with_version = true;
     }
-
-    // ---- commands -------------------------------------------------------------------------------
 
     /// Runs a command. If it fails it has changed nothing, but the keys that it read stay in the read set.
     #[inline]
@@ -585,7 +182,7 @@ impl Context {
                 self.ns.need(right, key)?;
             }
         }
-        command.require_script_permission(&self.caller)?;
+        command.require_script_permission(self.caller())?;
         if self.txn.write_set.is_some() {
             self.check_declared_keys(command, args)?;
         } else {
@@ -596,7 +193,12 @@ impl Context {
         self.meter.begin_command();
         let reply_at = self.out.bytes.len();
         let counted = (self.lookups.hits, self.lookups.misses);
-        self.lookups.begin(args, !command.flags.writes);
+        if command.flags.writes {
+            self.lookups.skip_command();
+        } else {
+            let last = args.get(args.len().saturating_sub(1));
+            self.lookups.begin_command(args.get(0), last);
+        }
         let mut done = read_or_stop(may_wait, || run(self, args));
         self.depth -= 1;
         // Charge only top-level replies here: a script consumes the replies of its commands, and a transaction charges
@@ -643,12 +245,10 @@ impl Context {
         }
     }
 
-    // ---- errors ---------------------------------------------------------------------------------
-
     /// Writes the error reply of a failed command.
     #[inline]
     pub fn write_error(&mut self, error: CommandError) {
-        error.write_to(&mut self.out);
+        self.out.write_error(&error);
     }
 
     /// Writes a service error as an error reply.

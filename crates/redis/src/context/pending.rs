@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use firn_engine::{SeqNo, Ticket};
+use firn_engine::Ticket;
 use firn_store::backend::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
 use firn_store::backpressure::is_overload;
 use firn_store::error::Result;
@@ -24,7 +24,7 @@ const MAX_KEPT_BATCH_BYTES: usize = 128 << 10;
 impl Context {
     fn touch_watched_key(&mut self, key: &[u8]) {
         for (at, watched) in self.connection.watched.iter_mut().enumerate() {
-            if !watched.touched && watched.key == key && watched.ns.id() == self.ns.id() {
+            if !watched.touched && watched.key == key && watched.ns.id() == self.txn.ns.id() {
                 watched.touched = true;
                 self.connection.newly_touched.push(at);
             }
@@ -44,7 +44,7 @@ impl Context {
         }
         if self.notify_flags & notify::NEW != 0 {
             // The `new` notification requires reading the key.
-            return self.need_transaction();
+            return self.require_transaction();
         }
         self.check_size(key, value.len())?;
         self.touch_watched_key(key);
@@ -52,7 +52,7 @@ impl Context {
             .connection
             .plain
             .batch
-            .put(&self.ns, key, value, expiry)?)
+            .put(&self.txn.ns, key, value, expiry)?)
     }
 
     /// Like [`Context::event`], for a write that may be plain. The event then belongs to the batch.
@@ -86,7 +86,7 @@ impl Context {
         let batch = &mut self.connection.plain.batch;
         let reservations = &executor.reservations;
         let is_reserved = reservations.any() && reservations.blocks(batch.reader(), None);
-        let needs_pool = batch.encoded_len() > INLINE_WRITE_BYTES && !self.may_block;
+        let needs_pool = batch.encoded_len() > INLINE_WRITE_BYTES && !self.txn.may_block;
         if is_reserved || needs_pool || executor.backpressure.is_on() {
             return None;
         }
@@ -103,7 +103,8 @@ impl Context {
     #[inline]
     pub fn confirm_plain(&mut self) {
         if !self.connection.plain.events.is_empty() {
-            self.events
+            self.txn
+                .events
                 .extend(std::mem::take(&mut self.connection.plain.events));
         }
         self.discard_plain();
@@ -135,7 +136,7 @@ impl Context {
             self.take_unsynced();
             return;
         }
-        self.connection.last_unacked = ticket.commit().last;
+        self.txn.last_unacked = Some(ticket.commit().last);
         if let Some(unsynced) = &mut self.connection.unsynced {
             unsynced.ticket = ticket;
             return;
@@ -143,14 +144,14 @@ impl Context {
         self.connection.unsynced = Some(Unsynced {
             ticket,
             earlier_reply_bytes: self.out.bytes.len(),
-            earlier_events: self.events.len(),
+            earlier_events: self.txn.events.len(),
         });
     }
 
     /// Takes the writes that the buffered replies wait for.
     #[inline]
     pub fn take_unsynced(&mut self) -> Option<Unsynced> {
-        self.connection.last_unacked = SeqNo::ZERO;
+        self.txn.last_unacked = None;
         self.connection.unsynced.take()
     }
 
@@ -163,23 +164,23 @@ impl Context {
     /// Takes the queued events. Call only after their writes are acknowledged.
     #[inline]
     pub fn take_events(&mut self) -> Vec<Event> {
-        std::mem::take(&mut self.events)
+        std::mem::take(&mut self.txn.events)
     }
 
     /// Queues the events of commands that ran in another context, such as on the leader.
     #[inline]
     pub fn add_events(&mut self, events: Vec<Event>) {
-        self.events.extend(events);
+        self.txn.events.extend(events);
     }
 
     /// Whether there are events.
     #[inline]
     pub fn has_events(&self) -> bool {
-        !self.events.is_empty()
+        !self.txn.events.is_empty()
     }
 
     /// Drops the events beyond the first `count`.
     pub fn truncate_events(&mut self, count: usize) {
-        self.events.truncate(count);
+        self.txn.events.truncate(count);
     }
 }

@@ -23,7 +23,7 @@ impl Context {
     pub fn prefetch(&mut self, keys: &[&[u8]]) -> Result<(), Wait> {
         self.connection
             .prefetched
-            .load(&self.redis, &self.ns, keys, self.may_block)
+            .load(&self.redis, &self.txn.ns, keys, self.txn.may_block)
     }
 
     /// Call before waiting for the client to read. Counts the prefetched entries as unsent replies, or discards them if

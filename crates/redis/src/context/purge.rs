@@ -1,59 +1,16 @@
-//! Records the [expired fields](super::expired_fields) that a step meets, deletes them, and runs the step again.
+//! Deletes the [expired fields](firn_kv::txn::expired_fields) that a step has met, and runs the step again.
 
-use firn_replica::planted::{self, Bug};
-use firn_store::access::Scope;
-use firn_store::backend::ScopedNamespace;
-use firn_store::backend::expiry::RETRY_LIMIT;
-use firn_store::txn::job::Upkeep;
+use firn_kv::txn::expired_fields::Met;
 
 use super::Context;
-use super::expired_fields::{MAX_DELETED_FIELDS, Met, PURGE};
 use crate::error::{CommandResult, read_or_stop};
-use crate::pubsub::event::Event;
+use crate::pubsub::event::{Event, RedisEvent};
 use crate::syntax::args::ArgBuffer;
 
+/// The command that deletes expired fields.
+pub(crate) const PURGE: &[u8] = b"firn.hpurge";
+
 impl Context {
-    /// The time by which fields expire, in Unix milliseconds.
-    #[inline]
-    pub(crate) fn field_time_ms(&self) -> u64 {
-        match self.expired_fields.upkeep {
-            _ if self.expired_fields.is_deleting => self.time_ms(),
-            Upkeep::Allowed | Upkeep::Skipped => self.time_ms(),
-            Upkeep::Refused => self
-                .time_ms()
-                .saturating_sub(RETRY_LIMIT.as_millis() as u64),
-        }
-    }
-
-    /// Whether [`Context::meet_expired_field`] makes the running step start over.
-    pub(crate) fn deletes_expired_fields(&self) -> bool {
-        let expired = &self.expired_fields;
-        expired.upkeep == Upkeep::Allowed && !expired.is_deleting && !planted::is(Bug::HiddenField)
-    }
-
-    /// Reports an expired field of the hash at `key`, which the command leaves out.
-    #[cold]
-    pub(crate) fn meet_expired_field(&mut self, key: &[u8], field: Option<&[u8]>) {
-        if !self.deletes_expired_fields() {
-            return;
-        }
-        let hashes = &mut self.expired_fields.hashes;
-        let met = hashes
-            .entry((self.ns.id(), key.to_vec()))
-            .or_insert_with(|| Met {
-                db: self.db,
-                // A user who may only read causes this write too.
-                ns: ScopedNamespace {
-                    namespace: self.ns.namespace.clone(),
-                    scope: Scope::EVERYTHING,
-                },
-                fields: Vec::new(),
-            });
-        if met.fields.len() < MAX_DELETED_FIELDS {
-            met.fields.extend(field.map(<[u8]>::to_vec));
-        }
-    }
-
     /// Runs `work`, which deletes the expired fields that it meets.
     pub(crate) fn deleting_fields<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
         let before = std::mem::replace(&mut self.expired_fields.is_deleting, true);

@@ -1,25 +1,21 @@
 //! Savepoints: a command that fails changes nothing.
 //!
-//! [`Context::run`] takes a savepoint before every command. A savepoint is a few lengths and counters, so taking one
-//! costs the same in a transaction of any size. A rollback keeps the read set: the error is a result like any other,
-//! and the transaction commits only if the keys that led to it are unchanged.
+//! [`Context::run`] takes a savepoint before every command. It adds the client's replies and plain writes to
+//! [that of the transaction](savepoint).
 
 use firn_engine::batch;
+use firn_kv::txn::savepoint;
 use firn_store::budget::UNCOUNTED_BUFFER_BYTES;
-use firn_store::txn::write_set;
 
 use super::Context;
 
 /// The state of a [`Context`] before a command.
 #[derive(Debug)]
 pub(super) struct Savepoint {
-    /// `None` outside a transaction.
-    write_set: Option<write_set::Savepoint>,
-    batch: batch::Savepoint,
+    txn: savepoint::Savepoint,
     plain: batch::Savepoint,
     plain_events: usize,
     reply_bytes: usize,
-    events: usize,
     script_event_bytes: [usize; 2],
     reply_with_version: bool,
 }
@@ -31,32 +27,25 @@ impl Context {
         // Only writes outside a transaction touch watched keys, and savepoints nest only inside one.
         self.connection.newly_touched.clear();
         Savepoint {
-            write_set: self.txn.write_set.as_mut().map(|writes| writes.savepoint()),
-            batch: self.txn.batch.savepoint(),
+            txn: savepoint::Savepoint::open(&mut self.txn),
             plain: self.connection.plain.batch.savepoint(),
             plain_events: self.connection.plain.events.len(),
             reply_bytes: self.out.bytes.len(),
-            events: self.events.len(),
             script_event_bytes: self.scripts.event_bytes,
-            reply_with_version: self.txn.reply_with_version,
+            reply_with_version: self.reply_with_version,
         }
     }
 
     /// Keeps what the command did.
     #[inline]
     pub(super) fn release(&mut self, savepoint: Savepoint) {
-        if let (Some(write_set), Some(savepoint)) = (&mut self.txn.write_set, savepoint.write_set) {
-            write_set.release(savepoint);
-        }
+        savepoint.txn.release(&mut self.txn);
     }
 
     /// Undoes the command's writes, events and partial reply.
     #[cold]
     pub(super) fn rollback(&mut self, savepoint: Savepoint) {
-        if let (Some(write_set), Some(savepoint)) = (&mut self.txn.write_set, savepoint.write_set) {
-            write_set.rollback(savepoint);
-        }
-        self.txn.batch.rollback_to(savepoint.batch);
+        savepoint.txn.rollback(&mut self.txn);
         self.connection.plain.batch.rollback_to(savepoint.plain);
         self.connection
             .plain
@@ -68,9 +57,8 @@ impl Context {
             // Nothing counts that memory any more.
             self.out.bytes.shrink_to_fit();
         }
-        self.events.truncate(savepoint.events);
         self.scripts.event_bytes = savepoint.script_event_bytes;
-        self.txn.reply_with_version = savepoint.reply_with_version;
+        self.reply_with_version = savepoint.reply_with_version;
         for at in self.connection.newly_touched.drain(..) {
             self.connection.watched[at].touched = false;
         }

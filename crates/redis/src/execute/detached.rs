@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use firn_engine::{Commit, SeqNo};
+use firn_kv::txn::shard_reads::ShardReads;
 use firn_store::access::Caller;
 use firn_store::backend::batch::Batch;
 use firn_store::backend::write::Receipt;
@@ -10,7 +11,6 @@ use firn_store::store::overdue::ReadTime;
 use firn_store::store::write::Versions;
 use firn_store::txn::job::{Job as _, JobStep, Txn};
 
-use crate::context::shard_reads::ShardReads;
 use crate::context::supervisor::Supervisor;
 use crate::error::CommandError;
 use crate::execute::job::CommandJob;

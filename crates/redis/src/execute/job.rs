@@ -7,17 +7,13 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Commit, SeqNo};
-use firn_replica::planted::{
-    Bug, {self},
-};
+use firn_replica::planted::{self, Bug};
 use firn_store::access::Caller;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::cold::{Depth, ReadPlan, Stage, try_read};
 use firn_store::backend::ticket::Ticket;
 use firn_store::backend::write::Receipt;
-use firn_store::dedup::{
-    RequestStatus, {self},
-};
+use firn_store::dedup::{self, RequestStatus};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::idempotency::WrittenVersions;
@@ -28,13 +24,12 @@ use firn_store::txn::write_set::PendingWrite;
 use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
-use crate::context::Context;
-use crate::context::multi_get;
 use crate::context::wait::{WaitKind, WaitSpec};
+use crate::context::{Context, multi_get};
 use crate::error::{CommandError, CommandResult, Wait, read_or_stop};
 use crate::execute::read_ahead;
 use crate::execute::stored_result::{self, ResultRow};
-use crate::pubsub::event::{Event, notify};
+use crate::pubsub::event::{Event, RedisEvent, notify};
 use crate::request::{AttemptResult, Blocked, CommandRequest, CommandResponse, Delivery, Form};
 use crate::script::limits;
 use crate::spec::ExecMode;
@@ -168,7 +163,7 @@ impl CommandJob {
                     .is_some_and(|command| command.is("denyoom"))
             };
             self.users_generation != redis.store.access().generation()
-                || redis.is_full() && adds_data()
+                || redis.kv.is_full() && adds_data()
         } else {
             self.start_by.is_some_and(|deadline| now >= deadline)
                 || txn.conflicts > 0
@@ -315,7 +310,7 @@ impl CommandJob {
         };
         if let Some(batch) = &request.batch {
             context.run_step(|context| {
-                let done = batch.run(context);
+                let done = context.run_batch(batch);
                 check(context, done)
             })?;
             self.run.reported = batch.write_indexes(context, self.run.writes.start);
@@ -387,7 +382,7 @@ impl CommandJob {
                 return JobStep::Done;
             }
             Err(error) if self.request.form == Form::Pipeline => {
-                error.write_tagged(&mut context.out)
+                context.out.write_tagged_error(&error)
             }
             Err(error) => run.answer = Some(Err(error)),
             Ok(()) => {}

@@ -16,7 +16,7 @@ use firn_store::txn::job::JobOptions;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
-use crate::context::expired_fields::PURGE;
+use crate::context::purge::PURGE;
 use crate::context::supervisor::Supervisor;
 use crate::context::wait::Unblock;
 use crate::error::CommandError;
@@ -97,8 +97,8 @@ impl Redis {
             waits_since_ms: job.since_ms,
             is_forwarded: origin.is_from_other_node,
         };
-        if self.backlog.has_debt() && !origin.only_resolves && waits_for_reclaimer(request) {
-            Box::pin(self.backlog.wait(origin.max_wait)).await;
+        if self.kv.backlog.has_debt() && !origin.only_resolves && waits_for_reclaimer(request) {
+            Box::pin(self.kv.backlog.wait(origin.max_wait)).await;
         }
         let is_paced = self.index_pace.is_on()
             && !origin.only_resolves
@@ -107,7 +107,7 @@ impl Redis {
             let keys = self.store.executor().latches_of(request.keys());
             let admission =
                 self.index_pace
-                    .admit(request.size(), &keys, origin.max_wait, &self.backlog);
+                    .admit(request.size(), &keys, origin.max_wait, &self.kv.backlog);
             Some(Box::pin(admission).await)
         } else {
             None

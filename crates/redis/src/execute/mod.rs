@@ -1,5 +1,6 @@
 //! Runs a [`CommandRequest`](crate::CommandRequest) as a job of the executor.
 
+mod batch;
 pub mod detached;
 pub(crate) mod job;
 pub mod local;

@@ -6,6 +6,8 @@
 use std::iter;
 
 use firn_engine::SeqNo;
+use firn_kv::storage::Collection;
+use firn_kv::storage::hash::row_of;
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::cold::{Depth, ReadPlan, Stage};
@@ -15,8 +17,6 @@ use crate::error::{CommandError, CommandResult, Wait};
 use crate::spec::facts::Elements;
 use crate::spec::{Command, DataHandler, ExecMode};
 use crate::state::Redis;
-use crate::storage::Collection;
-use crate::storage::hash::row_of;
 use crate::syntax::args::Args;
 
 /// How many commands of a pipeline are read ahead at once.

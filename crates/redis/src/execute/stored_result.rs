@@ -106,12 +106,12 @@ impl CommandRequest {
     /// As [`Redis::require_room`].
     pub fn require_room(&self, redis: &Redis) -> Result<()> {
         if let Some(batch) = &self.batch {
-            return batch.require_room(redis);
+            return batch.require_room(&redis.kv);
         }
         let mut commands = self.commands.commands().filter_map(|(command, _)| command);
         // An import asks for room itself, so that a follower does not fall behind its source.
         if commands.any(|command| command.is("denyoom") && command.name != "firn.import") {
-            redis.require_room()?;
+            redis.kv.require_room()?;
         }
         Ok(())
     }
@@ -124,7 +124,7 @@ pub(super) fn admit_reply(redis: &Redis, reply_bytes: usize) -> CommandResult {
     }
     if reply_bytes <= MAX_RESULT_BYTES {
         let now = redis.store.clock().monotonic();
-        let store_limit = redis.maxmemory().bytes();
+        let store_limit = redis.kv.maxmemory().bytes();
         return Ok(redis
             .result_quota
             .charge(reply_bytes as u64, store_limit, now)?);

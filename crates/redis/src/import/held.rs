@@ -8,15 +8,15 @@
 use std::ops::{Bound, Range};
 
 use firn_io::codec::{Reader, put_varint_u64};
+use firn_kv::storage::hash::{Fields, expiry_of};
+use firn_kv::storage::{field, ttl_index};
+use firn_kv::txn::scan::scan_range;
 use firn_store::expiry::Expiry;
 
 use crate::commands::hash;
-use crate::commands::keys::scan_range;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
 use crate::import::page::{MAX_SCANNED_KEYS, Page};
-use crate::storage::hash::Fields;
-use crate::storage::ttl_index;
 
 /// Held times, in Unix milliseconds. They stay below 2^46, the limit for hash fields.
 const HELD: Range<u64> = 1 << 45..(1 << 45) + (1 << 44);
@@ -175,7 +175,7 @@ fn release_hashes(s: &mut Context, from: &[u8], within: u64) -> Result<Page, Com
             let (next, pairs) = fields.page(s, within, FIELDS_PER_READ)?;
             read_fields += pairs.len();
             for (field, stored) in pairs {
-                if let Some(at) = hash::expiry_of(&stored).filter(|at| is_held(*at)) {
+                if let Some(at) = expiry_of(&stored).filter(|at| is_held(*at)) {
                     // The next step reads these fields again, and finds those that are still held.
                     if is_full(s) {
                         page.cursor = hash_cursor(&key, within);
@@ -209,13 +209,13 @@ fn release_field(s: &mut Context, (key, field): (&[u8], &[u8]), held_ms: u64) ->
         return Ok(());
     };
     let stored = fields.get(s, field)?.unwrap_or_default();
-    if hash::expiry_of(&stored) != Some(held_ms) {
+    if expiry_of(&stored) != Some(held_ms) {
         return Ok(());
     }
-    let value = hash::value_of(&stored, 0).unwrap_or_default().to_vec();
+    let value = field::value_of(&stored, 0).unwrap_or_default().to_vec();
     match release(held_ms) {
         at if at <= s.time_ms() => drop(fields.remove(s, field)?),
-        at => hash::put_expiring(s, &mut fields, &(field.to_vec(), value, Some(at)))?,
+        at => field::put_expiring(s, &mut fields, &(field.to_vec(), value, Some(at)))?,
     }
     fields.store(s)
 }

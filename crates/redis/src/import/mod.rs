@@ -46,6 +46,10 @@ mod state;
 use std::collections::{BTreeMap, BTreeSet};
 
 use firn_engine::Durability;
+use firn_kv::databases::MAX_DATABASES;
+use firn_kv::object::by_type::descriptor::BAD_DATA;
+use firn_kv::storage::Type;
+use firn_kv::storage::hash::Fields;
 use firn_rdb::payload::PackedHash;
 use firn_store::access::Right;
 use firn_store::error::Error;
@@ -58,13 +62,9 @@ use crate::commands::search::is_redundant;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::import::batch::{BatchReader, Record};
-use crate::object::by_type::descriptor::BAD_DATA;
 use crate::object::restore;
 use crate::spec::{DataCommand, ExecMode};
-use crate::storage::Type;
-use crate::storage::hash::Fields;
 use crate::syntax::args::{Args, integer};
-use crate::syntax::databases::MAX_DATABASES;
 
 /// The error of `ROOM`.
 pub const NO_ROOM: &str = "FirnDB is above its size limit, and would refuse new data";
@@ -77,8 +77,8 @@ pub(crate) fn import(s: &mut Context, args: Args<'_>) -> CommandResult {
             "ERR not allowed inside a transaction or script: run the command on its own",
         ));
     }
-    s.need_transaction()?;
-    s.need_blocking_pool()?;
+    s.require_transaction()?;
+    s.require_blocking_pool()?;
     let verb = args.get(1).to_ascii_lowercase();
     let form = (&verb[..], args.len());
     if let (b"apply", 6)
@@ -99,7 +99,7 @@ pub(crate) fn import(s: &mut Context, args: Args<'_>) -> CommandResult {
             let guard = (args.get(3), sequence);
             state::advance(s, guard, args.get(5), apply).map(|()| None)?
         }
-        (b"databases", 2) => Some(s.redis().database_count().to_string().into_bytes()),
+        (b"databases", 2) => Some(s.kv().database_count().to_string().into_bytes()),
         (b"id", 2) => {
             // A restored sharded store has the ID of the original, but its shard 0 is another cluster.
             s.require_catalog_shard()?;
@@ -111,7 +111,7 @@ pub(crate) fn import(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
         (b"scan", 2) => Some(records::read_scan(s)?),
         (b"scan", 3) => records::write_scan(s, args.get(2)).map(|()| None)?,
-        (b"room", 2) if s.redis().is_full() => {
+        (b"room", 2) if s.kv().is_full() => {
             return Err(command_error_with(format!("ERR {NO_ROOM}")));
         }
         (b"room", 2) => None,
@@ -292,7 +292,7 @@ fn allowed_command(s: &Context, args: Args<'_>) -> Result<&'static DataCommand, 
 
 /// Selects a namespace. That of a numbered database is created on first use, as by `SELECT`.
 fn select(s: &mut Context, name: &str) -> CommandResult {
-    let db = s.redis().database_of(name);
+    let db = s.kv().database_of(name);
     let scope = s.caller().scope(name);
     if scope.is_empty() {
         // Do not reveal whether the namespace exists.

@@ -9,6 +9,7 @@
 use std::ops::Bound;
 
 use firn_engine::ScanOptions;
+use firn_kv::storage::{from_ordered, ordered};
 use firn_store::Store;
 use firn_store::error::Result;
 use firn_store::txn::write_set::PendingWrite;
@@ -16,7 +17,6 @@ use firn_store::txn::write_set::PendingWrite;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
 use crate::import::state::{self, NAMESPACE};
-use crate::storage::{from_ordered, ordered};
 
 const SCAN_SUFFIX: &[u8] = b"c";
 
@@ -26,7 +26,8 @@ pub(super) fn read_scan(s: &mut Context) -> std::result::Result<Vec<u8>, Command
     let Some(hidden) = s.store().system_namespace(NAMESPACE)? else {
         return Ok(Vec::new());
     };
-    let found = s.read_in_txn(&hidden, &state::key(s, SCAN_SUFFIX))?;
+    let key = state::key(s, SCAN_SUFFIX);
+    let found = s.read_in_txn(&hidden, &key)?;
     Ok(found.map(|found| found.value.to_vec()).unwrap_or_default())
 }
 

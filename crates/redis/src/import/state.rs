@@ -19,14 +19,14 @@
 use std::ops::{Bound, RangeInclusive};
 
 use firn_io::codec::{Reader, put_bytes, put_varint_u64};
+use firn_kv::storage::{from_ordered, ordered};
+use firn_kv::txn::scan::scan_range;
 use firn_store::backend::ScopedNamespace;
 use firn_store::txn::write_set::PendingWrite;
 
-use crate::commands::keys::scan_range;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::import::page::{MAX_SCANNED_KEYS, Page};
-use crate::storage::{from_ordered, ordered};
 
 /// The system namespace that holds the state of imports.
 pub const NAMESPACE: &str = "\u{1}import";

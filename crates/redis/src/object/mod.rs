@@ -1,7 +1,5 @@
 //! A value of any type as a whole: `DUMP`, `RESTORE`, `MEMORY USAGE` and `OBJECT ENCODING`.
 
-pub(crate) mod by_type;
 pub(crate) mod dump;
 pub(crate) mod encoding;
-pub mod part;
 pub mod restore;

@@ -1,5 +1,8 @@
 //! `RESTORE` and imports: storing in-memory objects.
 
+use firn_kv::object::by_type;
+use firn_kv::object::by_type::descriptor::{BAD_DATA, Target};
+use firn_kv::storage::Type;
 use firn_rdb::Object;
 use firn_rdb::decode::Sink;
 use firn_rdb::payload::Payload;
@@ -11,10 +14,7 @@ use crate::context::{Context, max_bulk, max_request};
 use crate::error::{
     BAD_FOOTER, CommandError, CommandResult, SYNTAX, command_error, command_error_with,
 };
-use crate::object::by_type;
-use crate::object::by_type::descriptor::{BAD_DATA, Target};
 use crate::pubsub::event::notify;
-use crate::storage::Type;
 use crate::syntax::args::{Args, int};
 
 /// CPU time for a byte of a `RESTORE` payload, which may expand to 88 bytes.

@@ -9,8 +9,6 @@ pub const RESERVED_MESSAGE: &str = "ERR only the server announces a failover of 
                                     because Sentinel clients follow it. See the setting sentinel_name";
 /// The first byte of the calls between the RESP front ends of two nodes, and of their answers.
 pub const RELAYED: u8 = 0xfd;
-/// The call that asks the leader to raise the cluster's format version to that of shards.
-pub const UPGRADE_FOR_SHARDS: u8 = 0xfc;
 
 /// The kind of a message sent with `SPUBLISH`.
 pub const SHARDED: &str = "smessage";

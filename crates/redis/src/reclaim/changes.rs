@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use firn_engine::watch::{Step, WatchPosition};
 use firn_engine::{Change, Db, SeqNo, Watch, WatchOptions};
+use firn_kv::storage::read_prefix;
 use firn_replica::shard::Span;
 use firn_store::range::successor;
 use firn_store::store::system::owner_of_subkey_namespace;
 
 use crate::reclaim::table::{Table, TableId, Tables};
 use crate::reclaim::visit::{Source, Visit};
-use crate::storage::read_prefix;
 
 /// The memory for the spans that wait for a visit.
 const MAX_BYTES: usize = 4 << 20;

@@ -1,6 +1,8 @@
 //! Judges the records of an index, and the entries of their deadlines.
 
 use firn_engine::{Namespace, Scan};
+use firn_kv::storage::Type;
+use firn_kv::storage::view::Custody;
 use firn_search::legacy::entries;
 use firn_store::backend::batch::Batch;
 use firn_store::error::Result;
@@ -9,8 +11,6 @@ use crate::reclaim::findings::{Judge, Verdict};
 use crate::search::content::type_of;
 use crate::search::index::{Index, span_of};
 use crate::search::legacy::reindex::Reindexer;
-use crate::storage::Type;
-use crate::storage::view::Custody;
 
 pub(super) struct RecordJudge<'a> {
     pub(super) work: Reindexer<'a>,

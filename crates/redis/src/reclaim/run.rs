@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::Durability;
+use firn_kv::storage::view::is_written;
 use firn_replica::transport::BoxFuture;
 use firn_store::backend::expiry::EXPIRY_INTERVAL;
 use firn_store::error::{Error, Result};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::context::expired_fields::PURGE;
+use crate::context::purge::PURGE;
 use crate::reclaim::findings::Findings;
 use crate::reclaim::schedule::Schedule;
 use crate::reclaim::table::Tables;
 use crate::reclaim::visit::{Source, Visit};
 use crate::state::Redis;
-use crate::storage::view::is_written;
 
 /// Writers are slowed once a row has been due for this long.
 const MAX_BACKLOG_AGE: Duration = Duration::from_secs(5);
@@ -71,9 +71,9 @@ impl Reclaimer {
             let redis = &self.redis;
             if !redis.store.backend.is_leader() {
                 *self.schedule.lock() = Schedule::new();
-                redis.backlog.set_due_since(None);
-                redis.backlog.set_indexes_due_since(None);
-                redis.backlog.set_braking(false);
+                redis.kv.backlog.set_due_since(None);
+                redis.kv.backlog.set_indexes_due_since(None);
+                redis.kv.backlog.set_braking(false);
                 return round;
             }
             if self.schedule.lock().is_idle(redis) {
@@ -87,8 +87,8 @@ impl Reclaimer {
                     false
                 });
             // Writers would wait in vain for a reclaimer that cannot work.
-            let is_behind = redis.backlog.age_of_queues(redis.store.time_ms()) > MAX_BACKLOG_AGE;
-            redis.backlog.set_braking(is_gaining && is_behind);
+            let is_behind = redis.kv.backlog.age_of_queues(redis.store.time_ms()) > MAX_BACKLOG_AGE;
+            redis.kv.backlog.set_braking(is_gaining && is_behind);
             let schedule = self.schedule.lock();
             round.pause = if is_gaining && (is_behind || schedule.due_since_ms().is_some()) {
                 Duration::ZERO
@@ -108,6 +108,7 @@ impl Reclaimer {
         let schedule = Arc::clone(&self.schedule);
         let plan = store.blocking(move || schedule.lock().plan(&redis)).await?;
         self.redis
+            .kv
             .backlog
             .set_due_since(self.schedule.lock().due_since_ms());
         round.garbage = plan.error.map_or(Ok(()), Err);
@@ -157,7 +158,7 @@ impl Reclaimer {
         self.schedule
             .lock()
             .record(visit, &mut findings, is_written, work);
-        self.redis.backlog.record_reclaimed(findings.garbage);
+        self.redis.kv.backlog.record_reclaimed(findings.garbage);
         findings.damage.map_or(Ok(()), Err)
     }
 

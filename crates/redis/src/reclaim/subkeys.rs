@@ -18,6 +18,9 @@ use std::sync::Arc;
 
 use firn_engine::{Condition, Entry, Namespace, Scan, ScanOptions, SeqNo};
 use firn_io::codec::Reader;
+use firn_kv::storage::hash::{Fields, expiry_of};
+use firn_kv::storage::view::{Custody, View, unchanged, unrestricted};
+use firn_kv::storage::{Collection, Type, chunks, pointers, read_prefix, ttl_index, unfinished};
 use firn_replica::planted::{self, Bug};
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::Batch;
@@ -28,9 +31,6 @@ use crate::context::Context;
 use crate::reclaim::findings::{ExpiredFields, Findings, Judge, Verdict};
 use crate::search::corpus::{reader, unreadable};
 use crate::state::Redis;
-use crate::storage::hash::{Fields, expiry_of};
-use crate::storage::view::{Custody, View, unchanged, unrestricted};
-use crate::storage::{Collection, Type, chunks, pointers, read_prefix, ttl_index, unfinished};
 
 /// Up to this many subkeys are deleted one by one. Small collections can expire by the million, and as many range
 /// tombstones would slow down every scan.

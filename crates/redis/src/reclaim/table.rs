@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use firn_engine::{Db, Namespace};
+use firn_kv::storage::{from_ordered, ordered, pointers, ttl_index};
 use firn_replica::index_marks::ENTRIES;
 use firn_replica::shard::Span;
 use firn_replica::wire_enum;
@@ -12,7 +13,6 @@ use firn_store::store::system::owner_of_subkey_namespace;
 
 use crate::search::index::{Index, span_of};
 use crate::state::Redis;
-use crate::storage::{from_ordered, ordered, pointers, ttl_index};
 
 const SUBKEYS_OF_EMPTY_KEY: [u8; 2] = [0, 1];
 const SECOND_MS: u64 = 1_000;

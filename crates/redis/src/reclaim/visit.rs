@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_engine::Scan;
+use firn_kv::storage::view::View;
 use firn_replica::shard::Span;
 use firn_store::backend::find_namespace;
 use firn_store::error::{Error, Result};
@@ -15,7 +16,6 @@ use crate::reclaim::subkeys::SubkeyJudge;
 use crate::reclaim::table::{Expiring, Queue, TableId};
 use crate::search::legacy::reindex::Reindexer;
 use crate::state::Redis;
-use crate::storage::view::View;
 
 /// A step reads no more rows.
 const MAX_ROWS: usize = if cfg!(test) { 8 } else { 1_024 };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::{Commit, Durability};
+use firn_kv::batch::KvBatch;
 use firn_store::backend::ticket::Ticket;
 use firn_store::backend::write::INLINE_WRITE_BYTES;
 use firn_store::dedup::RequestId;
@@ -14,7 +15,6 @@ use firn_store::idempotency::ResultSlot;
 
 use crate::context::{CallStats, ErrorStats, Watched};
 use crate::error::CommandError;
-use crate::kv_batch::KvBatch;
 use crate::pubsub::event::Event;
 use crate::reply::{Proto, ReplyBuffer};
 use crate::request::multi::CommandList;
@@ -253,7 +253,7 @@ impl CommandResponse {
     /// Appends an error as the reply to each of the next `count` commands of a pipeline.
     pub fn append_error(&mut self, error: &CommandError, count: usize) {
         let mut reply = ReplyBuffer::new();
-        error.write_tagged(&mut reply);
+        reply.write_tagged_error(&error);
         for _ in 0..count {
             self.reply.extend_from_slice(&reply.bytes);
             self.ends.push(self.reply.len());

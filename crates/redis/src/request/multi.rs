@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use crate::context::{Context, max_request};
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
-use crate::pubsub::event::{Event, notify};
+use crate::pubsub::event::{Event, RedisEvent, notify};
 use crate::script::call::report_reads;
 use crate::spec::{DataCommand, ExecMode};
 use crate::syntax::args::{ArgBuffer, Args, Span};

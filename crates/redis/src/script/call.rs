@@ -6,13 +6,11 @@ use mlua::{MultiValue, Value};
 use crate::commands::blocking::{replica_wait_args, sync_wait_args};
 use crate::context::{CallOutcome, Context, max_request};
 use crate::error::{CommandError, CommandResult, OUT_OF_MEMORY, command_error, command_error_with};
-use crate::pubsub::event::{Event, notify};
+use crate::pubsub::event::{Event, RedisEvent, notify};
 use crate::pubsub::message::{Message, RESERVED_MESSAGE};
 use crate::reply::{Proto, ReplyBuffer, double_text};
 use crate::script::flags::{self, Allowed};
-use crate::script::limits::{
-    STOPPED, {self},
-};
+use crate::script::limits::{self, STOPPED};
 use crate::spec::facts::Facts;
 use crate::spec::{Command, DataCommand, ExecMode, Flags, KeyAccess};
 use crate::state::script_registry::ScriptId;
@@ -378,7 +376,7 @@ pub(crate) fn report_reads(s: &mut Context, args: Args<'_>) {
     let Some(command) = command.filter(|c| !c.flags.writes && c.accepts_arity(args.len())) else {
         return;
     };
-    s.lookups.begin(args, false);
+    s.lookups.skip_command();
     for key in command.key_positions(args).map(|at| args.get(at)) {
         if !s.scripts.charge_event(key.len(), false) {
             let too_many = Event::of_read(db, None);
@@ -433,7 +431,7 @@ pub(crate) fn call(
     }
     let bytes = || args.iter().map(<[u8]>::len).sum();
     if s.notify_flags & notify::COMMAND != 0 && s.scripts.charge_event(bytes(), false) {
-        s.events.push(Event::of_command(s.db, args));
+        s.txn.events.push(Event::of_command(s.txn.db, args));
     }
     if s.notify_flags & notify::READ != 0 {
         report_reads(s, args);

@@ -64,7 +64,7 @@ impl Flags {
 
     /// What a script with these flags may do now. Refuses one that writes to a full store.
     pub(crate) fn allowed(self, s: &Context) -> Result<Allowed, CommandError> {
-        if self.writes && !self.allow_oom && s.redis().is_full() {
+        if self.writes && !self.allow_oom && s.kv().is_full() {
             return Err(command_error(
                 "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'",
             ));

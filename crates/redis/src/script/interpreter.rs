@@ -15,10 +15,8 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 
 use mlua::{Function, Lua, Table, Value, ffi, lua_State};
 
-use crate::meter::script_heap;
-use crate::script::limits::{
-    MAX_HEAP_BYTES, OUT_OF_MEMORY, STOPPED, {self},
-};
+use crate::script::heap;
+use crate::script::limits::{self, MAX_HEAP_BYTES, OUT_OF_MEMORY, STOPPED};
 
 // ---- the hook -----------------------------------------------------------------------------------
 
@@ -56,7 +54,7 @@ unsafe extern "C-unwind" fn hook(state: *mut lua_State, _: *mut ffi::lua_Debug) 
     unsafe {
         // One instruction may compare or copy the whole heap: the larger the heap, the sooner the next check.
         let heap_bytes = heap_bytes(state);
-        if let Err(error) = script_heap::update(heap_bytes) {
+        if let Err(error) = heap::update(heap_bytes) {
             limits::stop(error.into());
         }
         if limits::charge_up_to(1, 1 + (heap_bytes >> 14)) {

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use firn_kv::txn::scan::scan_range;
 use firn_rdb::payload::{self, Payload};
 use firn_store::backend::ScopedNamespace;
 use mlua::Table;
 
-use crate::commands::keys::scan_range;
 use crate::context::{Context, max_bulk};
 use crate::error::{BAD_FOOTER, CommandError, CommandResult, command_error, command_error_with};
 use crate::script::entry::Task;

@@ -26,6 +26,7 @@
 pub(crate) mod call;
 mod entry;
 mod flags;
+mod heap;
 mod interpreter;
 mod json;
 pub(crate) mod library;
@@ -43,21 +44,21 @@ mod vm;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use firn_kv::storage::script_receipt::RECEIPT_SUFFIX;
+use firn_kv::txn::scan::scan_range;
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 
-use crate::commands::keys::scan_range;
 use crate::context::Context;
 use crate::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, OUT_OF_MEMORY, SYNTAX, command_error,
 };
 use crate::script::entry::Task;
 use crate::script::flags::{Allowed, Flags};
-use crate::script::vm::{Compiled, Vm};
-use crate::state::script_registry::{Generation, Kind, RECEIPT_SUFFIX, ScriptId};
-use crate::syntax::args::{Args, int};
-
 pub use crate::script::vm::function_names;
+use crate::script::vm::{Compiled, Vm};
+use crate::state::script_registry::{Generation, Kind, ScriptId};
+use crate::syntax::args::{Args, int};
 
 /// The error of `SCRIPT KILL` and `FUNCTION KILL` if nothing runs.
 pub const NOT_BUSY: CommandError = command_error("NOTBUSY No scripts in execution right now.");
@@ -90,7 +91,7 @@ fn call(
         Some(flags) => flags.allowed(s)?,
         None => Allowed {
             write: true,
-            grow: !s.redis().is_full(),
+            grow: !s.kv().is_full(),
         },
     };
     allowed.write &= writes;
@@ -208,7 +209,7 @@ const READ_ONLY_FULL: CommandError = command_error(
 
 /// Refuses a new script of `len` bytes that the store has no room for, or that its caller may not add.
 fn require_script_space(s: &mut Context, ns: &ScopedNamespace, len: usize) -> CommandResult {
-    if s.redis().is_full() {
+    if s.kv().is_full() {
         return Err(OUT_OF_MEMORY);
     }
     if s.caller().has_anywhere(Right::Write) {

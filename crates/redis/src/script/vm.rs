@@ -10,13 +10,11 @@ use mlua::{Function, Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
 
 use crate::context::{Context, max_request};
 use crate::error::{CommandError, CommandResult, command_error_with};
-use crate::meter::script_heap::CountedHeap;
 use crate::script::entry::{Callback, Entry, RaisedError, Returned, Task};
 use crate::script::flags::{Allowed, Flags};
+use crate::script::heap::CountedHeap;
 use crate::script::json::lua_error;
-use crate::script::limits::{
-    MAX_HEAP_BYTES, {self},
-};
+use crate::script::limits::{self, MAX_HEAP_BYTES};
 use crate::script::natives::natives;
 use crate::script::reply::{Encoder, error_text, one_line};
 use crate::script::state::State;

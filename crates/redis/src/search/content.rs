@@ -2,18 +2,18 @@
 
 use firn_api::code::Code;
 use firn_json::Need;
+use firn_kv::storage::document::Document;
+use firn_kv::storage::field::value_of;
+use firn_kv::storage::hash::{Fields, expiry_of};
+use firn_kv::storage::{Collection, Type};
 use firn_search::legacy::entries::Entries;
 use firn_search::stored::Stored;
 use firn_search::{Content, Field, KeyType, Schema};
 use firn_store::budget::Usage;
 use firn_store::error::Error;
 
-use crate::commands::hash::{expiry_of, value_of};
 use crate::context::Context;
 use crate::error::CommandError;
-use crate::storage::document::Document;
-use crate::storage::hash::Fields;
-use crate::storage::{Collection, Type};
 
 /// The estimated CPU time to find the entries for each byte of a document, in nanoseconds.
 const WORK_PER_BYTE: usize = 30;

@@ -116,7 +116,7 @@ impl Context {
     /// The definitions. In a transaction they join the read set.
     pub(crate) fn definitions(&mut self) -> Result<Arc<Definitions>, CommandError> {
         let Some(namespace) = self.store().system_namespace(DEFINITIONS)? else {
-            self.txn.lacks_indexes = true;
+            self.lacks_indexes = true;
             return Ok(Arc::default());
         };
         let has_entries = self.txn.shard_reads.is_none() && self.writes_legacy_entries();
@@ -165,13 +165,13 @@ impl Context {
             .ok_or(CommandError::NeedsTransaction)?;
         writes.insert(&namespace, LIST, PendingWrite::plain(&list));
         writes.insert(&namespace, STAMP, PendingWrite::plain(&definitions.stamp));
-        self.txn.lacks_indexes = false;
+        self.lacks_indexes = false;
         Ok(())
     }
 
     /// Drops the indexes of namespaces that are flushed, as Redis does.
     pub(crate) fn drop_indexes_of(&mut self, flushed: &[ScopedNamespace]) -> CommandResult {
-        if self.txn.is_spread {
+        if self.is_spread {
             return Ok(());
         }
         let definitions = self.definitions()?;

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use firn_engine::key::NamespaceId;
 use firn_engine::{Namespace, ScanOptions, Snapshot};
+use firn_kv::storage::view::View;
 use firn_replica::shard::{Span, SpanMap};
 use firn_replica::wire::Wire;
 use firn_replica::wire_struct;
@@ -19,7 +20,6 @@ use firn_search::stored::State;
 use firn_store::error::Result;
 
 use crate::search::index::Index;
-use crate::storage::view::View;
 
 const GENERATIONS: u8 = 4;
 pub(super) const ROWS: u8 = 5;

@@ -38,6 +38,7 @@ pub(crate) mod index;
 pub(crate) mod legacy;
 mod messages;
 mod on_write;
+mod other_shards;
 pub(crate) mod pace;
 mod planted;
 mod reply;

@@ -1,34 +1,12 @@
 //! What a write does about the indexes of its keys.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use firn_replica::shard::Span;
-use firn_replica::transport::BoxFuture;
 use firn_store::txn::write_set::WriteSet;
 
 use crate::context::Context;
 use crate::error::{CommandResult, read_or_stop};
-use crate::search::pace::Admission;
 use crate::state::Redis;
 
-/// What a write from another shard can spare. Its other parts may hold locks meanwhile.
-const TIME_TO_SPARE: Duration = Duration::from_secs(2);
-
 impl Redis {
-    /// Waits until the indexes can take this shard's part of a write over shards, which has `bytes`.
-    pub fn wait_for_indexes(
-        &self,
-        bytes: usize,
-        request_timeout: Duration,
-    ) -> BoxFuture<'_, Admission<'_>> {
-        let max_wait = TIME_TO_SPARE.min(request_timeout / 2);
-        Box::pin(
-            self.index_pace
-                .admit(bytes, &[], Some(max_wait), &self.backlog),
-        )
-    }
-
     /// Whether an index that this node has seen covers a key.
     pub fn is_indexed(&self, namespace: &str, key: &[u8]) -> bool {
         self.indexes
@@ -36,21 +14,6 @@ impl Redis {
             .all
             .iter()
             .any(|index| index.covers(namespace, key))
-    }
-
-    /// Whether an index that this node maintains covers some keys of a span.
-    pub fn has_index_in(&self, namespace: &str, span: &Span) -> bool {
-        if !self.index_pace.is_on() {
-            return false;
-        }
-        let definitions = Arc::clone(&self.indexes.lock());
-        let indexes = definitions
-            .all
-            .iter()
-            .filter(|index| index.namespace == namespace);
-        indexes
-            .flat_map(|index| index.spans())
-            .any(|covered| covered.overlaps(span))
     }
 }
 
@@ -75,17 +38,17 @@ impl Context {
             self.count_marks(writes);
         }
         // Writes over shards get legacy marks instead of entries.
-        if txn.shard_reads.is_some() || txn.is_spread {
+        if txn.shard_reads.is_some() || self.is_spread {
             return Ok(());
         }
-        if !txn.lacks_indexes
+        if !self.lacks_indexes
             && writes.typed_or_deleted().next().is_some()
             && self.writes_legacy_entries()
         {
             read_or_stop(self.may_block, || self.write_entries())?;
         }
         if let Some(writes) = &mut self.txn.write_set {
-            writes.assumes_no_indexes |= self.txn.lacks_indexes;
+            writes.assumes_no_indexes |= self.lacks_indexes;
         }
         Ok(())
     }

@@ -23,13 +23,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use firn_kv::state::backlog::Backlog;
 use firn_store::dedup::OnCancel;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-
-use crate::state::backlog::Backlog;
 
 pub(super) const MAX_MARKS: usize = 4_096;
 const MIN_CREDIT_BYTES: usize = 512 << 10;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::Namespace;
+use firn_kv::storage::view::{Custody, View};
 use firn_replica::index_marks::{ENTRIES, mark_of};
 use firn_replica::shard::SpanMap;
 use firn_search::legacy::entries::{DEADLINE, OVERSIZED, changes};
@@ -19,7 +20,6 @@ use crate::search::corpus::{Form, Forms, Source, StoredIndex, reader, unreadable
 use crate::search::index::Index;
 use crate::search::rows::{Allowance, error_of, failed};
 use crate::state::Redis;
-use crate::storage::view::{Custody, View};
 
 const DAMAGED: &str = "has missing or damaged rows";
 

@@ -65,14 +65,6 @@ impl ScriptId {
     }
 }
 
-/// The end of the key of a receipt.
-pub(crate) const RECEIPT_SUFFIX: &[u8] = b"!";
-
-/// The key of a stored script's *receipt*: an empty row beside it, which says that all shards have the script.
-pub fn receipt_key(script_key: &[u8]) -> Vec<u8> {
-    [script_key, RECEIPT_SUFFIX].concat()
-}
-
 impl Hash for ScriptId {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         // The ID is already a SHA-1, so a prefix of it is enough.

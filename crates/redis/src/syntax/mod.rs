@@ -1,7 +1,6 @@
 //! The arguments of commands, and what they spell: numbers, glob patterns, databases and hash slots.
 
 pub mod args;
-pub mod databases;
 pub mod glob;
 pub mod hash_slot;
 pub mod number;

@@ -3,7 +3,6 @@
 //! A leader that does not support version 2 of requests refuses them with a version 1 answer. The follower then falls
 //! back to version 1.
 
-pub mod chunk;
 pub(crate) mod stored_reply;
 
 use std::borrow::Cow;

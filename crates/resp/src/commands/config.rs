@@ -17,12 +17,7 @@ use crate::wait::SessionResult;
 fn parameters(s: &Session) -> Vec<(&'static str, String)> {
     let shared = &s.shared;
     let budget = || shared.core.engine_stats().memory.budget;
-    let max = shared
-        .core
-        .redis()
-        .maxmemory()
-        .bytes()
-        .unwrap_or_else(budget);
+    let max = shared.core.kv().maxmemory().bytes().unwrap_or_else(budget);
     vec![
         (
             "appendfsync",
@@ -41,10 +36,7 @@ fn parameters(s: &Session) -> Vec<(&'static str, String)> {
             "cluster-fallback-masters",
             yes_or_no(shared.has_fallback_masters.load(Ordering::Relaxed)).into(),
         ),
-        (
-            "databases",
-            shared.core.redis().database_count().to_string(),
-        ),
+        ("databases", shared.core.kv().database_count().to_string()),
         ("dbfilename", String::new()),
         ("dir", shared.dir.clone()),
         ("hz", "10".into()),
@@ -207,7 +199,7 @@ fn set_maxmemory(value: &[u8]) -> Checked {
         // `CONFIG GET` reports the memory budget if there is no limit, so that value removes the limit.
         let budget = s.shared.core.engine_stats().memory.budget;
         let bytes = if bytes == budget { 0 } else { bytes };
-        s.shared.core.redis().maxmemory().set(bytes);
+        s.shared.core.kv().maxmemory().set(bytes);
     }))
 }
 

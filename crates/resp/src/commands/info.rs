@@ -109,7 +109,7 @@ fn info_memory(shared: &Shared, page: &mut String) {
     let peak = memory.peak;
     let max = shared
         .core
-        .redis()
+        .kv()
         .maxmemory()
         .bytes()
         .unwrap_or(memory.budget);
@@ -304,8 +304,8 @@ pub(crate) fn info(s: &mut Session, args: Args<'_>) -> CommandResult {
     let everything = has("all") || has("everything");
     let is_wanted = |name: &str| everything || has(name) || default && !EXTRA.contains(&name);
     if is_wanted("keyspace") {
-        s.need_acked()?;
-        s.need_blocking_pool()?;
+        s.require_acked()?;
+        s.require_blocking_pool()?;
     }
     let page = sections(s, is_wanted);
     s.out.verbatim(&page);
@@ -332,7 +332,7 @@ pub(crate) fn time(s: &mut Session, _: Args<'_>) -> CommandResult {
     let micros = match of_transaction {
         Some(micros) => micros,
         None if s.store().lacks_time() => s.store().clock().unix_micros(),
-        None => s.redis().unique_time_micros(),
+        None => s.kv().unique_time_micros(),
     };
     s.multi.time_micros = Some(micros);
     s.out.time(micros);

@@ -45,11 +45,11 @@ pub(crate) fn ratio(part: u64, whole: u64) -> f64 {
 }
 
 pub(crate) fn memory_stats(s: &mut Session, _: Args<'_>) -> CommandResult {
-    s.need_acked()?;
-    s.need_blocking_pool()?;
+    s.require_acked()?;
+    s.require_blocking_pool()?;
     let keys = s
         .service()
-        .redis()
+        .kv()
         .keyspace(s.service().caller())
         .iter()
         .map(|(_, db)| db.keys)

@@ -88,7 +88,7 @@ async fn begin(shared: &Shared, dir: &Path) -> Result<Feed<Expiries>> {
 }
 
 async fn add_existing_keys(shared: &Shared, service: &Service, all: &mut Expiries) -> Result<()> {
-    for db in 0..service.redis().database_count() {
+    for db in 0..service.kv().database_count() {
         let query = RangeQuery {
             namespace: database_name(db),
             keys_only: true,

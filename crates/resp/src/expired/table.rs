@@ -48,7 +48,7 @@ impl Expiries {
     pub(super) fn of(service: &Service, dir: &Path) -> Self {
         let store = service.store();
         let fs = Arc::clone(&store.parts.fs);
-        Self::new(service.redis().database_count(), store.budget(), fs, dir)
+        Self::new(service.kv().database_count(), store.budget(), fs, dir)
     }
 
     fn new(databases: usize, budget: &Budget, fs: Arc<dyn Fs>, dir: &Path) -> Self {

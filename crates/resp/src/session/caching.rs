@@ -4,6 +4,7 @@ use firn_engine::Durability;
 use firn_service::Service;
 use firn_service::access::Right;
 use firn_service::redis::database_name;
+use firn_service::redis::event::RedisEvent;
 use firn_service::redis::spec::ExecMode;
 use firn_service::store::ScopedNamespace;
 

@@ -156,7 +156,7 @@ impl Session {
                 .is_some_and(|row| self.may_run(row))
         };
         let may_track = |opts: &TrackingOptions| {
-            let all = 0..self.redis().database_count();
+            let all = 0..self.kv().database_count();
             let mut shown = all.filter(|db| !opts.hidden_databases.contains(db));
             shown.all(|db| opts.check_prefixes(caller, db).is_ok())
         };

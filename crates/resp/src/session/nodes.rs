@@ -100,7 +100,7 @@ impl Session {
         }
         if receivers.indexes.is_empty() {
             // The events of the earlier commands go first.
-            self.need_acked()?;
+            self.require_acked()?;
             self.acked();
             let mut messages = Messages::default();
             for (row, args) in rest {

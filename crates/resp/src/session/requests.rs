@@ -8,7 +8,7 @@ use std::sync::Arc;
 use firn_engine::SeqNo;
 use firn_service::Core;
 use firn_service::error::Error;
-use firn_service::redis::event::{Event, notify};
+use firn_service::redis::event::{Event, RedisEvent, notify};
 use firn_service::redis::{CommandList, CommandRequest, CommandResponse, Form};
 use firn_service::store::ticket::Ticket;
 use firn_service::store::write::Receipt;

@@ -165,7 +165,7 @@ pub(crate) fn tracking(s: &mut Session, args: Args<'_>) -> CommandResult {
     if matches!(opts.keys, TrackingMode::Broadcast(_)) {
         let caller = s.service().caller();
         opts.check_prefixes(caller, s.db)?;
-        let all = 0..s.redis().database_count();
+        let all = 0..s.kv().database_count();
         let hidden = all.filter(|db| opts.check_prefixes(caller, *db).is_err());
         opts.hidden_databases = hidden.collect();
     }

@@ -36,7 +36,7 @@ struct Changes {
 impl Changes {
     fn of(shared: &Shared) -> Self {
         Self {
-            databases: shared.core.redis().database_count(),
+            databases: shared.core.kv().database_count(),
             ..Self::default()
         }
     }

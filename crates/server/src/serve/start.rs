@@ -332,8 +332,8 @@ async fn open_store(
 /// Applies the settings that must be in effect before the first request, which may come from another node.
 fn configure(core: &Core, config: &Config, access: Configured) {
     core.store().access().configure(access);
-    core.redis().set_database_count(config.databases as usize);
-    core.redis().maxmemory().configure(config.store_bytes);
+    core.kv().set_database_count(config.databases as usize);
+    core.kv().maxmemory().configure(config.store_bytes);
     if config.no_scripts {
         core.redis().scripts().disable();
     }
@@ -343,7 +343,7 @@ fn configure(core: &Core, config: &Config, access: Configured) {
             .namespace(&database_name(*index))
             .is_ok()
     };
-    if let Some(last) = (core.redis().database_count()..MAX_DATABASES).rfind(is_hidden) {
+    if let Some(last) = (core.kv().database_count()..MAX_DATABASES).rfind(is_hidden) {
         tracing::warn!(
             "Redis clients cannot select the namespace db{last}: to let them, set databases to at least {}",
             last + 1

@@ -8,11 +8,11 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_redis::commands::keys::random_key;
+use firn_kv::state::key_counts::summary::KeySummary;
+use firn_kv::txn::scan::random_key;
+use firn_kv::{Kv, Transaction};
+use firn_redis::database_name;
 use firn_redis::error::CommandError;
-use firn_redis::state::key_counts::summary::KeySummary;
-use firn_redis::table::COMMANDS;
-use firn_redis::{Context, Redis, database_name};
 use firn_replica::shard::{Blocker, ShardView, Span};
 use firn_replica::tasks::join_all;
 use firn_replica::wire_struct;
@@ -117,11 +117,11 @@ impl Serve for KeyspaceCall {
 
     async fn serve(self, key_counter: &Arc<KeyCounter>) -> Result<Self::Reply> {
         let caller = &Caller::UNRESTRICTED;
-        let redis = Arc::clone(&key_counter.redis);
+        let kv = Arc::clone(&key_counter.kv);
         key_counter
             .store
             .blocking(move || {
-                let databases = redis.keyspace(caller).into_iter();
+                let databases = kv.keyspace(caller).into_iter();
                 Ok(databases.map(|(db, keys)| (db as u64, keys)).collect())
             })
             .await
@@ -167,7 +167,7 @@ fn count_in(view: &ShardView, name: &str, span: &Span) -> Result<u64> {
 #[derive(Debug)]
 pub struct KeyCounter {
     store: Arc<Store>,
-    redis: Arc<Redis>,
+    kv: Arc<Kv>,
     members: Arc<Members>,
     rpc: Arc<Rpc>,
     router: Arc<Router>,
@@ -178,7 +178,7 @@ impl KeyCounter {
     pub(crate) fn new(shards: &Shards) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&shards.store),
-            redis: Arc::clone(&shards.redis),
+            kv: Arc::clone(&shards.kv),
             members: Arc::clone(&shards.members),
             rpc: Arc::clone(&shards.rpc),
             router: Arc::clone(&shards.router),
@@ -202,10 +202,10 @@ impl KeyCounter {
                 .as_ref()
                 .is_some_and(|incoming| incoming.piece.namespace == id)
         };
-        let mut keys = self.redis.estimated_count(ns)?;
+        let mut keys = self.kv.estimated_count(ns)?;
         if keys.is_none() && !is_arriving(&view) {
             // The cached count covers all stored keys, so it holds only if no piece has come or gone meanwhile.
-            let stored = self.redis.exact_count(ns, first_deadline)?;
+            let stored = self.kv.exact_count(ns, first_deadline)?;
             let before = std::mem::replace(&mut view, self.members.shard_view()?).state;
             let is_same = !is_arriving(&view) && before.ranges(id) == view.state.ranges(id);
             keys = is_same.then_some(stored);
@@ -234,13 +234,13 @@ impl KeyCounter {
         spans: &[Span],
         first_deadline: &FirstDeadline,
     ) -> Result<Option<Vec<u8>>> {
-        let mut context = Context::new(Arc::clone(&self.redis), caller.clone(), &COMMANDS);
-        context.ns = ns.clone();
+        let mut txn = Transaction::new(Arc::clone(&self.kv), caller.clone());
+        txn.ns = ns.clone();
         let first = self.store.random() as usize % spans.len().max(1);
         let mut sample = None;
         for span in spans[first..].iter().chain(&spans[..first]) {
             let end = span.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
-            sample = match random_key(&context, &(Bound::Included(span.start.clone()), end)) {
+            sample = match random_key(&txn, &(Bound::Included(span.start.clone()), end)) {
                 Ok(sample) => sample,
                 Err(CommandError::Failed(error)) => return Err(*error),
                 Err(_) => return Err(Error::wrong_shard()),
@@ -249,7 +249,7 @@ impl KeyCounter {
                 break;
             }
         }
-        first_deadline.record(context.first_deadline.get());
+        first_deadline.record(txn.first_deadline.get());
         let id = ns.namespace.id();
         if sample.is_some() || self.members.shard_state()?.ranges(id) == view.state.ranges(id) {
             Ok(sample)
@@ -318,7 +318,7 @@ impl KeyCounter {
 
     /// Like [`Redis::keyspace`], for all shards. Also returns how many shards did not answer. Blocks.
     pub fn keyspace_of_store(&self, caller: &Caller) -> (Vec<(usize, KeySummary)>, usize) {
-        let own = self.redis.keyspace(caller);
+        let own = self.kv.keyspace(caller);
         let Ok(others) = self.members.other_shards() else {
             return (own, 0);
         };

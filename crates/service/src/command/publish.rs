@@ -4,11 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_redis::Redis;
-use firn_redis::pubsub::event::Event;
+use firn_redis::pubsub::event::{Event, RedisEvent};
 use firn_redis::pubsub::message::Message;
-use firn_redis::wire::{
-    decode_published, encode_published, {self},
-};
+use firn_redis::wire::{self, decode_published, encode_published};
 use firn_replica::tasks::join_all;
 use firn_shard::Shards;
 use firn_shard::members::Members;
@@ -61,10 +59,10 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    pub(crate) fn new(shards: &Shards) -> Arc<Self> {
+    pub(crate) fn new(redis: &Arc<Redis>, shards: &Shards) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&shards.store),
-            redis: Arc::clone(&shards.redis),
+            redis: Arc::clone(redis),
             members: Arc::clone(&shards.members),
             rpc: Arc::clone(&shards.rpc),
             audience: Mutex::default(),

@@ -8,8 +8,8 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
 use firn_engine::ScanOptions;
-use firn_redis::Redis;
-use firn_redis::kv_view::collections::{Detail, TypedValues};
+use firn_kv::Kv;
+use firn_kv::view::collections::{Detail, TypedValues};
 use firn_replica::cancellation::Cancellation;
 use firn_shard::Shards;
 use firn_shard::scan::Scanner;
@@ -33,7 +33,7 @@ const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct RangeReader {
     store: Arc<Store>,
-    redis: Arc<Redis>,
+    kv: Arc<Kv>,
     scanner: Arc<Scanner>,
     pub(crate) snapshots: Arc<Snapshots>,
 }
@@ -42,7 +42,7 @@ impl RangeReader {
     pub(crate) fn new(shards: &Shards) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&shards.store),
-            redis: Arc::clone(&shards.redis),
+            kv: Arc::clone(&shards.kv),
             scanner: Arc::clone(&shards.scanner),
             snapshots: Snapshots::new(shards),
         })
@@ -251,7 +251,7 @@ impl RangeReader {
         detail: Detail,
     ) -> Result<Source> {
         let iter = self.store.iter_snapshot(scoped, options, &snapshot)?;
-        let typed = TypedValues::new(&self.redis, caller, scoped, snapshot.clone(), detail);
+        let typed = TypedValues::new(&self.kv, caller, scoped, snapshot.clone(), detail);
         Ok(Source::Local(iter, typed, snapshot))
     }
 

@@ -12,9 +12,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use firn_api::code::Code;
-use firn_redis::kv_view::collections::{Detail, TypedValues};
-use firn_redis::object::part::NextPart;
-use firn_redis::wire::chunk::Chunk;
+use firn_kv::chunk::Chunk;
+use firn_kv::object::part::NextPart;
+use firn_kv::view::collections::{Detail, TypedValues};
 use firn_shard::scan::range::ChunkSource;
 use firn_store::Store;
 use firn_store::error::{Error, Result};

@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_redis::wire::chunk::Chunk;
+use firn_kv::chunk::Chunk;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire::Wire;
 use firn_replica::{NodeId, tasks, wire_enum, wire_struct};

@@ -9,7 +9,7 @@ use firn_api::history::TreeBody;
 use firn_api::http::{LevelBody, StatsReply, VerifyProblem, VerifyReply};
 use firn_engine::Namespace;
 use firn_engine::types::LevelStats;
-use firn_redis::state::keyspace::MAX_WAIT;
+use firn_kv::state::keyspace::MAX_WAIT;
 use firn_replica::transport::BoxFuture;
 use firn_store::access::Right;
 use firn_store::error::{Error, Result};

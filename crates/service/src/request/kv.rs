@@ -7,12 +7,12 @@ use firn_api::code::Code;
 use firn_api::http::DOCUMENT_TYPE;
 use firn_engine::key::SeqNo;
 use firn_engine::{Db, Durability, Entry, Namespace};
-pub use firn_redis::kv_batch::Condition;
-use firn_redis::kv_batch::{Action, Op};
-use firn_redis::kv_view::collections::{require_content, wrong_type};
-pub use firn_redis::kv_view::content::Content;
-use firn_redis::kv_view::content::{content_of, get_content};
-use firn_redis::wire::chunk::KeyValue;
+pub use firn_kv::batch::Condition;
+use firn_kv::batch::{Action, Op};
+use firn_kv::chunk::KeyValue;
+use firn_kv::view::collections::{require_content, wrong_type};
+pub use firn_kv::view::content::Content;
+use firn_kv::view::content::{content_of, get_content};
 use firn_store::access::Right;
 use firn_store::backend::Consistency;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
@@ -20,8 +20,7 @@ use firn_store::backend::cold::{Depth, read_overlapped, try_read};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::idempotency::IdempotencyKey;
-use firn_store::limits;
-use firn_store::limits::check_reply_bytes;
+use firn_store::limits::{self, check_reply_bytes};
 use firn_store::store::overdue::{FirstDeadline, MAX_EXPIRY_WAIT};
 
 use crate::service::{Core, Service};
@@ -319,7 +318,7 @@ impl Service {
             .await?;
         scoped.need(Right::Write, &write.key)?;
         if write.value.is_some() {
-            self.redis().require_room()?;
+            self.kv().require_room()?;
         }
         let bytes = write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
         let has_condition = write.condition.is_some();

@@ -46,7 +46,7 @@ impl Service {
             .into_iter()
             .filter(|ns| !is_system(&ns.name) && !self.caller().scope(&ns.name).is_empty())
             .map(|ns| NamespaceBody {
-                approximate_keys: self.redis().listed_keys(&ns.name, deadline),
+                approximate_keys: self.kv().listed_keys(&ns.name, deadline),
                 name: ns.name,
                 disk_bytes: ns.disk_bytes,
                 memtable_bytes: ns.memtable_bytes,

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 pub use firn_engine::DEFAULT_NAMESPACE;
 use firn_engine::{Db, Stats};
+use firn_kv::Kv;
 use firn_redis::Redis;
 use firn_replica::transport::BoxFuture;
 use firn_shard::Shards;
@@ -34,6 +35,7 @@ use crate::command::publish::{PublishCall, Publisher};
 use crate::command::router::CommandRouter;
 use crate::command::router::remote::CommandCall;
 use crate::command::router::scripts::ScriptsCall;
+use crate::command::router::search::{PhaseCall, SearchCall};
 use crate::compactions::Compactions;
 use crate::namespaces::Namespaces;
 use crate::range_scan::RangeReader;
@@ -91,6 +93,8 @@ impl Inner {
         rpc.register::<BeginWatchCall>(&self.coordinator);
         rpc.register::<CheckAbsencesCall>(&self.coordinator);
         rpc.register::<CommandCall>(&self.command_router);
+        rpc.register::<SearchCall>(&self.command_router);
+        rpc.register::<PhaseCall>(&self.command_router);
         rpc.register::<ScriptsCall>(&self.command_router);
     }
 }
@@ -138,22 +142,24 @@ impl Core {
     }
 
     fn of(store: Arc<Store>) -> Self {
-        let redis = Redis::new(Arc::clone(&store));
-        let shards = Shards::new(Arc::clone(&redis));
+        let kv = Kv::new(Arc::clone(&store));
+        let redis = Redis::new(Arc::clone(&kv));
+        let shards = Shards::new(kv, Arc::<Redis>::clone(&redis));
         let namespaces = Namespaces::new(&shards);
         let range_reader = RangeReader::new(&shards);
-        let publisher = Publisher::new(&shards);
+        let publisher = Publisher::new(&redis, &shards);
         let key_counter = KeyCounter::new(&shards);
         let forwarder = Forwarder::new(&redis);
-        let coordinator = Coordinator::new(&shards, &key_counter);
+        let coordinator = Coordinator::new(&redis, &shards, &key_counter);
         let command_router = CommandRouter::new(
+            &redis,
             &shards,
             &range_reader,
             &key_counter,
             &forwarder,
             &coordinator,
         );
-        let waiters = Waiters::new(&shards, &command_router);
+        let waiters = Waiters::new(&redis, &shards, &command_router);
         if store.is_node() {
             redis.set_namespace_creator(Arc::<Namespaces>::downgrade(&namespaces));
         }
@@ -193,6 +199,12 @@ impl Core {
     #[inline]
     pub fn redis(&self) -> &Arc<Redis> {
         &self.inner.redis
+    }
+
+    /// The typed values, the counts of keys and the limit on their size.
+    #[inline]
+    pub fn kv(&self) -> &Arc<Kv> {
+        &self.inner.redis.kv
     }
 
     /// The components of a sharded store.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::shards::{Candidate, Invitation, ShardNode, ShardStatus};
 use firn_engine::{ScanOptions, SeqNo, formats};
-use firn_redis::pubsub::message::UPGRADE_FOR_SHARDS;
 use firn_replica::shard::rows::CATALOG_NAMESPACE;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{Causes, Identity, NamespaceKind, ShardId, Step};
@@ -32,6 +31,7 @@ use crate::catalog::publish::VersionCall;
 use crate::catalog::rows::{FUNCTIONS, add_edit};
 use crate::members::list::{Phase, ShardInfo, ShardMember, serving, store_name};
 use crate::routing::part::Part;
+use crate::rpc::message::UPGRADE_FOR_SHARDS;
 use crate::rpc::transport::ShardPeer;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

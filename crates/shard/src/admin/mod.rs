@@ -18,7 +18,7 @@ pub use self::inventory::keys_of;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use firn_redis::Redis;
+use firn_kv::Kv;
 use firn_store::Store;
 use parking_lot::Mutex;
 
@@ -34,7 +34,7 @@ use crate::rpc::Rpc;
 #[derive(Debug)]
 pub struct Admin {
     store: Arc<Store>,
-    redis: Arc<Redis>,
+    kv: Arc<Kv>,
     members: Arc<Members>,
     rpc: Arc<Rpc>,
     router: Arc<Router>,
@@ -47,7 +47,7 @@ pub struct Admin {
 
 impl Admin {
     pub(crate) fn new(
-        redis: &Arc<Redis>,
+        kv: &Arc<Kv>,
         rpc: &Arc<Rpc>,
         router: &Arc<Router>,
         agreement: &Arc<Agreement>,
@@ -57,7 +57,7 @@ impl Admin {
     ) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&rpc.store),
-            redis: Arc::clone(redis),
+            kv: Arc::clone(kv),
             members: Arc::clone(&rpc.members),
             rpc: Arc::clone(rpc),
             router: Arc::clone(router),

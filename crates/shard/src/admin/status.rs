@@ -7,7 +7,7 @@ use firn_api::code::Code;
 use firn_api::http::NamespaceBody;
 use firn_api::shards::{ShardNode, ShardRange, ShardStatus, ShardSummary};
 use firn_api::text::percent_encode;
-use firn_redis::state::keyspace::MAX_WAIT;
+use firn_kv::state::keyspace::MAX_WAIT;
 use firn_replica::shard::ShardId;
 use firn_replica::tasks::join_all;
 use firn_replica::transport::BoxFuture;
@@ -156,7 +156,7 @@ fn report(admin: &Admin, with_ranges: bool) -> Result<Report> {
         report.disk_bytes += namespace.disk_bytes + namespace.memtable_bytes;
         if !is_system(&namespace.name) {
             let size = Size {
-                keys: admin.redis.listed_keys(&namespace.name, deadline),
+                keys: admin.kv.listed_keys(&namespace.name, deadline),
                 disk_bytes: namespace.disk_bytes,
                 memtable_bytes: namespace.memtable_bytes,
             };

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_redis::state::script_registry::{ScriptId, receipt_key};
+use firn_kv::storage::script_receipt::receipt_key;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::transport::BoxFuture;
 use firn_store::error::Result;
@@ -80,10 +80,9 @@ impl Catalog {
     ///
     /// # Errors
     /// A shard is unavailable, or shard 0 runs a release without receipts.
-    pub fn write_script_receipts<'a>(&'a self, ids: &'a [ScriptId]) -> BoxFuture<'a, Result<()>> {
+    pub fn write_script_receipts(&self, ids: Vec<Bytes>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let ids = ids.iter().map(|id| Bytes::copy_from_slice(id.as_bytes()));
-            let call = ReceiptsCall { ids: ids.collect() };
+            let call = ReceiptsCall { ids };
             if self.rpc.call_shard(CATALOG_SHARD, &call).await? {
                 self.publish().await?;
             }
@@ -95,7 +94,7 @@ impl Catalog {
     ///
     /// # Errors
     /// This node's shard is unavailable.
-    pub fn all_shards_have_script(&self, id: ScriptId) -> BoxFuture<'_, Result<bool>> {
+    pub fn all_shards_have_script(&self, id: Vec<u8>) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
             self.members.require_membership()?;
             let own = self.members.shard_state()?.identity.shard;
@@ -112,7 +111,7 @@ impl Catalog {
                 // A large catalog is copied in parts, so a receipt can arrive before its script, or outlast it.
                 let has_row =
                     |key: &[u8]| store.system_entry(SCRIPTS, key).map(|row| row.is_some());
-                Ok(has_row(&receipt_key(id.as_bytes()))? && has_row(id.as_bytes())?)
+                Ok(has_row(&receipt_key(&id))? && has_row(&id)?)
             };
             self.store.blocking(read).await
         })

@@ -25,7 +25,8 @@ pub mod write;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use firn_redis::Redis;
+use firn_kv::Kv;
+use firn_kv::indexes::Indexes;
 use firn_replica::shard::TxnId;
 use firn_store::Store;
 use firn_store::dedup::Slots;
@@ -42,7 +43,8 @@ use crate::stats::Stats;
 #[derive(Debug)]
 pub struct Committer {
     store: Arc<Store>,
-    redis: Arc<Redis>,
+    kv: Arc<Kv>,
+    indexes: Arc<dyn Indexes>,
     stats: Arc<Stats>,
     members: Arc<Members>,
     rpc: Arc<Rpc>,
@@ -57,9 +59,15 @@ pub struct Committer {
 }
 
 impl Committer {
-    pub(crate) fn new(redis: &Arc<Redis>, rpc: &Arc<Rpc>, router: &Arc<Router>) -> Arc<Self> {
+    pub(crate) fn new(
+        kv: &Arc<Kv>,
+        indexes: &Arc<dyn Indexes>,
+        rpc: &Arc<Rpc>,
+        router: &Arc<Router>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            redis: Arc::clone(redis),
+            kv: Arc::clone(kv),
+            indexes: Arc::clone(indexes),
             store: Arc::clone(&rpc.store),
             stats: Arc::clone(&rpc.stats),
             members: Arc::clone(&rpc.members),

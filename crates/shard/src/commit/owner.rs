@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_engine::{Change, Namespace, ReadSet, ScanOptions, SeqNo};
-use firn_redis::storage::unfinished::Registration;
-use firn_redis::wire::chunk::{Chunk, Demand};
+use firn_kv::chunk::{Chunk, Demand};
+use firn_kv::storage::unfinished::Registration;
 use firn_replica::shard::{Blocker, ShardView, Span, results};
-use firn_replica::tasks;
-use firn_replica::wire_struct;
+use firn_replica::{tasks, wire_struct};
 use firn_store::backend::cold::{Depth, read_overlapped};
 use firn_store::backend::history::has_change;
 use firn_store::backend::{Consistency, find_namespace};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Commit, Durability};
-use firn_redis::search::Admission;
+use firn_kv::indexes::IndexCredit;
 use firn_replica::Outcome;
 use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{
@@ -90,19 +90,14 @@ impl Committer {
         &self,
         part: &Part,
         bytes: usize,
-    ) -> Option<Admission<'_>> {
-        let redis = &self.redis;
-        redis.wait_for_reclaimer(&part.put_subkeys()).await;
-        if !redis.index_pace.is_on()
-            || !part
-                .typed_keys()
-                .any(|(namespace, key)| redis.is_indexed(namespace, key))
-        {
+    ) -> Option<IndexCredit<'_>> {
+        self.kv.wait_for_reclaimer(&part.put_subkeys()).await;
+        if !self.indexes.cover_any(&mut part.typed_keys()) {
             return None;
         }
         Some(
-            redis
-                .wait_for_indexes(bytes, self.members.request_timeout())
+            self.indexes
+                .admit(bytes, self.members.request_timeout())
                 .await,
         )
     }

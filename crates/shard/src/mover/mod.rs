@@ -61,7 +61,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_redis::Redis;
+use firn_kv::indexes::Indexes;
 use firn_replica::shard::ShardId;
 use firn_store::Store;
 use firn_store::error::{Error, Result};
@@ -86,7 +86,7 @@ const MIN_BYTES_PER_MS: usize = 4 << 10;
 #[derive(Debug)]
 pub struct Mover {
     store: Arc<Store>,
-    redis: Arc<Redis>,
+    indexes: Arc<dyn Indexes>,
     stats: Arc<Stats>,
     members: Arc<Members>,
     rpc: Arc<Rpc>,
@@ -107,7 +107,7 @@ pub struct Mover {
 
 impl Mover {
     pub(crate) fn new(
-        redis: &Arc<Redis>,
+        indexes: &Arc<dyn Indexes>,
         rpc: &Arc<Rpc>,
         router: &Arc<Router>,
         agreement: &Arc<Agreement>,
@@ -116,7 +116,7 @@ impl Mover {
     ) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&rpc.store),
-            redis: Arc::clone(redis),
+            indexes: Arc::clone(indexes),
             stats: Arc::clone(&rpc.stats),
             members: Arc::clone(&rpc.members),
             rpc: Arc::clone(rpc),

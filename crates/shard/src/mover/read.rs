@@ -12,11 +12,10 @@ use firn_api::code::Code;
 use firn_api::text::percent_encode;
 use firn_engine::key::NamespaceId;
 use firn_engine::{Db, Namespace, Scan, ScanOptions, SeqNo, Snapshot, WriteBatch, formats};
-use firn_redis::commands::hash::{expiry_of, with_expiry};
-use firn_redis::storage::{Collection, Elements, hash, read_prefix, transfer, ttl_index};
-use firn_replica::planted::{
-    Bug, {self},
-};
+use firn_kv::storage::field::with_expiry;
+use firn_kv::storage::hash::{self, expiry_of};
+use firn_kv::storage::{Collection, Elements, read_prefix, transfer, ttl_index};
+use firn_replica::planted::{self, Bug};
 use firn_replica::shard::{ShardView, Span, results};
 use firn_store::Store;
 use firn_store::backend::{find_namespace, read_error};

@@ -8,7 +8,6 @@ use firn_engine::batch::{BatchReader, Operation};
 use firn_engine::key::NamespaceId;
 use firn_engine::{SeqNo, WriteBatch};
 use firn_io::fs::Space;
-use firn_redis::search::has_legacy_backlog;
 use firn_replica::shard::operations::append;
 use firn_replica::shard::{Causes, Piece, Step, results};
 use firn_replica::{Outcome, wire_struct};
@@ -76,7 +75,7 @@ impl Serve for ProbeCall {
             .store
             .blocking(move || Ok(blocking.move_obstacle()))
             .await?;
-        if obstacle.is_none() && !mover.redis.index_pace.wait_to_move().await {
+        if obstacle.is_none() && !mover.indexes.wait_to_move().await {
             obstacle = Some(STILL_INDEXING.to_owned());
         }
         Ok(ProbeReply {
@@ -194,7 +193,7 @@ impl Mover {
             Some(format!(
                 "its disk is more than {MAX_DISK_PERCENT} % full; free some space"
             ))
-        } else if has_legacy_backlog(&self.redis).unwrap_or(false) {
+        } else if self.indexes.have_legacy_backlog() {
             Some(STILL_INDEXING.to_owned())
         } else {
             (self.gate.get()?.0)()

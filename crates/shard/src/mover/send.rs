@@ -298,7 +298,7 @@ impl Sender {
                 epoch: epoch + 1,
             };
             let moved = self.send_piece(&piece).await?;
-            if mover.redis.has_index_in(keys.name(), &piece.span) {
+            if mover.indexes.overlap(keys.name(), &piece.span) {
                 indexed_bytes += moved.progress.bytes;
             }
             // A write over the boundary needs it to stand still while it is split and prepared.
@@ -376,14 +376,14 @@ impl Sender {
         let mover = &self.mover;
         let (view, keys) = self.order.namespace.find(&mover.members)?;
         let namespace = keys.name().to_owned();
-        let redis = Arc::clone(&mover.redis);
+        let indexes = Arc::clone(&mover.indexes);
         let source = Source::new(view, keys, mover.move_options().largest_move)?;
         let bytes = self.state(|sending| sending.piece_bytes);
         let bytes = bytes.min(self.largest_step());
         let staged = self.large.staged_key().map(<[u8]>::to_vec);
         let choose = move || {
             let mut piece = source.first_piece(&rest, bytes, staged.as_deref())?;
-            if bytes > MAX_INDEXED_BYTES && redis.has_index_in(&namespace, &piece.span) {
+            if bytes > MAX_INDEXED_BYTES && indexes.overlap(&namespace, &piece.span) {
                 piece = source.first_piece(&rest, MAX_INDEXED_BYTES, staged.as_deref())?;
             }
             source.limit_results(piece, bytes)

@@ -19,6 +19,9 @@ use firn_store::error::Result;
 
 const VERSION: u8 = 1;
 
+/// The call that asks the leader to raise the cluster's format version to that of shards.
+pub const UPGRADE_FOR_SHARDS: u8 = 0xfc;
+
 /// The kinds of calls. **Never change or reuse a number.**
 pub mod kind {
     pub(crate) const RANGES: u8 = 1;
@@ -37,8 +40,10 @@ pub mod kind {
     pub(crate) const READ: u8 = 14;
     pub(crate) const READ_ALONE: u8 = 15;
     pub(crate) const KEYS: u8 = 16;
-    pub(crate) const SEARCH: u8 = 17;
-    pub(crate) const SEARCH_PHASE: u8 = 18;
+    /// A search of a pin.
+    pub const SEARCH: u8 = 17;
+    /// One phase of a search.
+    pub const SEARCH_PHASE: u8 = 18;
 
     // Commands: 20 to 29.
     /// Runs Redis commands.

@@ -65,7 +65,7 @@ fn is_unavailable(error: &Error) -> bool {
 
 impl Retry {
     /// Like [`Retry::reroute`], for a read that also starts again after it has lost a pin.
-    pub(super) async fn restart(&mut self, scanner: &Scanner, error: Error) -> Result<()> {
+    pub async fn restart(&mut self, scanner: &Scanner, error: Error) -> Result<()> {
         if error.code != Code::NoLeader {
             return self.reroute(&scanner.router, error).await;
         }

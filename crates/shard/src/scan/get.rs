@@ -9,11 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use firn_engine::Entry;
 use firn_io::codec::put_bytes;
-use firn_redis::kv_view::collections::require_content;
-use firn_redis::kv_view::content::{Content, get_content};
-use firn_replica::planted::{
-    Bug, {self},
-};
+use firn_kv::view::collections::require_content;
+use firn_kv::view::content::{Content, get_content};
+use firn_replica::planted::{self, Bug};
 use firn_replica::shard::{Blocker, ShardView};
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire::{Reader, Wire};

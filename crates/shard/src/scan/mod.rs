@@ -45,14 +45,14 @@ pub(super) mod mark;
 mod overdue;
 mod overlay;
 pub(crate) mod pins;
+pub mod query;
 pub mod range;
 pub mod read;
-pub(super) mod search;
 pub mod snapshot;
 
 use std::sync::Arc;
 
-use firn_redis::Redis;
+use firn_kv::Kv;
 use firn_store::Store;
 
 use crate::commit::Committer;
@@ -66,7 +66,7 @@ use crate::stats::Stats;
 #[derive(Debug)]
 pub struct Scanner {
     store: Arc<Store>,
-    redis: Arc<Redis>,
+    kv: Arc<Kv>,
     stats: Arc<Stats>,
     members: Arc<Members>,
     rpc: Arc<Rpc>,
@@ -77,14 +77,14 @@ pub struct Scanner {
 
 impl Scanner {
     pub(crate) fn new(
-        redis: &Arc<Redis>,
+        kv: &Arc<Kv>,
         rpc: &Arc<Rpc>,
         router: &Arc<Router>,
         committer: &Arc<Committer>,
     ) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&rpc.store),
-            redis: Arc::clone(redis),
+            kv: Arc::clone(kv),
             stats: Arc::clone(&rpc.stats),
             members: Arc::clone(&rpc.members),
             rpc: Arc::clone(rpc),

@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use firn_engine::batch::Operation;
 use firn_engine::key::{Kind, NamespaceId};
-use firn_redis::kv_view::snapshot_dumper::SnapshotDumper;
+use firn_kv::view::snapshot_dumper::SnapshotDumper;
 use firn_replica::shard::operations::deleted_span;
 use firn_replica::shard::{ShardState, Span, SpanMap, TxnId};
 use firn_store::access::Caller;
@@ -157,7 +157,7 @@ impl<'a> WrittenValues<'a> {
     fn open(&self) -> Result<SnapshotDumper> {
         let snapshot = self.pin.snapshot_of(self.namespace)?;
         let dumper = SnapshotDumper::new(
-            &self.scanner.redis,
+            &self.scanner.kv,
             &Caller::UNRESTRICTED,
             &self.keys()?,
             snapshot,

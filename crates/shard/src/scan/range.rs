@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::Namespace;
-use firn_redis::kv_view::collections::Detail;
-use firn_redis::object::part::NextPart;
-use firn_redis::wire::chunk::{Chunk, Demand};
-use firn_replica::planted::{
-    Bug, {self},
-};
+use firn_kv::chunk::{Chunk, Demand};
+use firn_kv::object::part::NextPart;
+use firn_kv::view::collections::Detail;
+use firn_replica::planted::{self, Bug};
 use firn_replica::shard::{ShardId, ShardState, Span};
 use firn_replica::transport::BoxFuture;
 use firn_store::backend::Consistency;

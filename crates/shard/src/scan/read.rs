@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use firn_engine::ScanOptions;
-use firn_redis::kv_view::collections::{Detail, TypedValues};
-use firn_redis::object::part::NextPart;
-use firn_redis::storage::segments::is_segmented;
-use firn_redis::storage::type_name;
-use firn_redis::wire::chunk::{Chunk, Demand};
+use firn_kv::chunk::{Chunk, Demand};
+use firn_kv::object::part::NextPart;
+use firn_kv::storage::segments::is_segmented;
+use firn_kv::storage::type_name;
+use firn_kv::view::collections::{Detail, TypedValues};
 use firn_replica::shard::{Span, TxnId};
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::wire_struct;
@@ -278,7 +278,7 @@ impl Scanner {
         let caller = &Caller::UNRESTRICTED;
         let scoped = self.store.scope_namespace(caller, namespace.clone());
         let snapshot = pin.snapshot_of(&selection.namespace)?;
-        let mut typed = TypedValues::new(&self.redis, caller, &scoped, snapshot, selection.detail);
+        let mut typed = TypedValues::new(&self.kv, caller, &scoped, snapshot, selection.detail);
         let mut portions = Vec::new();
         let mut demand = selection.demand;
         let mut room = REPLY_BYTES;

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{ScanOptions, SeqNo};
-use firn_redis::kv_view::collections::{Detail, TypedValues};
-use firn_redis::object::part::NextPart;
-use firn_redis::wire::chunk::Chunk;
+use firn_kv::chunk::Chunk;
+use firn_kv::object::part::NextPart;
+use firn_kv::view::collections::{Detail, TypedValues};
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, Span, SpanMap, StoreId};
 use firn_replica::tasks::try_join_all;
@@ -251,13 +251,8 @@ impl Scanner {
             .iter_snapshot(&data.scoped, options, &data.snapshot)?;
         let caller = &Caller::UNRESTRICTED;
         let snapshot = data.snapshot.clone();
-        let mut typed = TypedValues::new(
-            &self.redis,
-            caller,
-            &data.scoped,
-            snapshot,
-            selection.detail,
-        );
+        let mut typed =
+            TypedValues::new(&self.kv, caller, &data.scoped, snapshot, selection.detail);
         let mut chunk = Chunk::default();
         while let Some(entry) = iter.next()? {
             let mut dumped = Vec::new();

@@ -4,7 +4,8 @@ pub(crate) mod tasks;
 
 use std::sync::Arc;
 
-use firn_redis::Redis;
+use firn_kv::Kv;
+use firn_kv::indexes::Indexes;
 use firn_store::Store;
 
 use crate::admin::Admin;
@@ -51,7 +52,6 @@ use crate::scan::kept::{ExpireCall, KeepCall, ReadKeptCall};
 use crate::scan::keys::KeysCall;
 use crate::scan::mark::{ConfirmCall, MarkCall, RenewCall};
 use crate::scan::read::{ReadAloneCall, ReadCall};
-use crate::scan::search::{PhaseCall, SearchCall};
 use crate::stats::Stats;
 use crate::watch::Watcher;
 use crate::watch::changes::ChangesCall;
@@ -63,8 +63,8 @@ use crate::watch::timed::TimedChangesCall;
 pub struct Shards {
     /// This node's own data.
     pub store: Arc<Store>,
-    /// The Redis commands on that data.
-    pub redis: Arc<Redis>,
+    /// Its typed values.
+    pub kv: Arc<Kv>,
     stats: Arc<Stats>,
     /// The shards of the store as this node knows them, and this node's place among them.
     pub members: Arc<Members>,
@@ -94,26 +94,26 @@ pub struct Shards {
 
 impl Shards {
     /// Creates the components. They are idle until [`Shards::start_shards`].
-    pub fn new(redis: Arc<Redis>) -> Arc<Self> {
-        let store = Arc::clone(&redis.store);
+    pub fn new(kv: Arc<Kv>, indexes: Arc<dyn Indexes>) -> Arc<Self> {
+        let store = Arc::clone(&kv.store);
         let stats = Arc::default();
         let members = Members::new(&store);
         let rpc = Rpc::new(&store, &stats, &members);
         let router = Router::new(&rpc);
         let agreement = Agreement::new(&rpc, &router);
-        let committer = Committer::new(&redis, &rpc, &router);
-        let scanner = Scanner::new(&redis, &rpc, &router, &committer);
+        let committer = Committer::new(&kv, &indexes, &rpc, &router);
+        let scanner = Scanner::new(&kv, &rpc, &router, &committer);
         let catalog = Catalog::new(&rpc, &agreement, &committer);
-        let mover = Mover::new(&redis, &rpc, &router, &agreement, &committer, &catalog);
+        let mover = Mover::new(&indexes, &rpc, &router, &agreement, &committer, &catalog);
         let balancer = Balancer::new(&rpc, &catalog, &mover);
         let watcher = Watcher::new(&rpc, &router, &committer, &catalog);
         let admin = Admin::new(
-            &redis, &rpc, &router, &agreement, &committer, &catalog, &balancer,
+            &kv, &rpc, &router, &agreement, &committer, &catalog, &balancer,
         );
         let repairer = Repairer::new(&rpc, &router, &agreement, &committer, &catalog, &admin);
         let shards = Self {
             store,
-            redis,
+            kv,
             stats,
             members,
             rpc,
@@ -157,8 +157,6 @@ impl Shards {
         rpc.register::<SettleCall>(&self.committer);
         rpc.register::<GetCall>(&self.scanner);
         rpc.register::<KeysCall>(&self.scanner);
-        rpc.register::<SearchCall>(&self.scanner);
-        rpc.register::<PhaseCall>(&self.scanner);
         rpc.register::<ConfirmCall>(&self.scanner);
         rpc.register::<LeaderCall>(&self.scanner);
         rpc.register::<MarkCall>(&self.scanner);

@@ -6,13 +6,9 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::batch::BatchReader;
 use firn_engine::{Change, Db, SeqNo, Watch, WatchBatch, WatchEvent};
-use firn_redis::kv_view::collections::typed_value;
-use firn_replica::planted::{
-    Bug, {self},
-};
-use firn_replica::shard::rows::{
-    StepRow, {self},
-};
+use firn_kv::view::collections::typed_value;
+use firn_replica::planted::{self, Bug};
+use firn_replica::shard::rows::{self, StepRow};
 use firn_replica::shard::types::CatalogVersion;
 use firn_replica::shard::{Blocker, Piece, ShardId, Span};
 use firn_replica::transport::BoxFuture;

@@ -20,7 +20,7 @@ struct Change<'a> {
 
 impl<'a> Change<'a> {
     fn new(context: &mut Context, key: &'a [u8], path: &'a [u8]) -> Result<Self, CommandError> {
-        context.need_transaction()?;
+        context.require_transaction()?;
         let selection = Selection::new(context, path)?;
         Ok(Self {
             key,

@@ -5,7 +5,6 @@
 //! it has changed. It fails if there is none.
 
 pub(crate) mod change;
-pub(crate) mod meter;
 pub(crate) mod read;
 mod selection;
 pub(crate) mod write;

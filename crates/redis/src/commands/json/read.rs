@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use firn_json::{Kind, Layout, Meter, Need, Number, NumberEquality, Path, Printer, Value};
+use firn_kv::meter::cost;
+use firn_kv::storage::document::meter::JsonMeter;
+use firn_kv::storage::document::{Document, is_document};
 use firn_store::budget::Usage;
 
-use crate::commands::json::meter::JsonMeter;
 use crate::commands::json::selection::{DEFAULT_PATH, NO_KEY, Selection, no_path, optional_path};
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX};
-use crate::meter::cost;
 use crate::reply::{Proto, ReplyBuffer};
-use crate::storage::document::{Document, is_document};
 use crate::syntax::args::{Args, int};
 
 /// Prints what a path finds: an array, or else the first value. Returns `false` if that does not exist.
@@ -60,7 +60,7 @@ fn get_options(args: Args<'_>) -> Result<(Layout<'_>, Vec<&[u8]>), CommandError>
 
 pub(crate) fn get(context: &mut Context, args: Args<'_>) -> CommandResult {
     let (layout, sources) = get_options(args)?;
-    let mut meter = JsonMeter::new();
+    let mut meter = JsonMeter::default();
     let paths: Vec<Path> = meter.run(context, |meter| {
         let parsed = sources.iter().map(|source| Path::parse(source, meter));
         parsed.collect()

@@ -1,13 +1,13 @@
 //! The path of a command, and the replies that depend on its dialect.
 
 use firn_json::{Kind, Meter, Need, Path, Text, Value};
+use firn_kv::storage::document::Document;
+use firn_kv::storage::document::meter::JsonMeter;
 use firn_store::access::Right;
 
-use crate::commands::json::meter::JsonMeter;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
 use crate::reply::ReplyBuffer;
-use crate::storage::document::Document;
 use crate::syntax::args::Args;
 
 pub(super) const NO_KEY: CommandError =
@@ -51,7 +51,7 @@ pub(super) fn no_path(source: &[u8]) -> CommandError {
 
 impl<'a> Selection<'a> {
     pub(super) fn new(context: &mut Context, source: &'a [u8]) -> Result<Self, CommandError> {
-        Self::with_meter(context, source, JsonMeter::new())
+        Self::with_meter(context, source, JsonMeter::default())
     }
 
     /// For a further path of a command.
@@ -104,7 +104,7 @@ impl<'a> Selection<'a> {
         key: &[u8],
         need: Need<'_>,
     ) -> Result<Option<Document>, CommandError> {
-        context.need_transaction()?;
+        context.require_transaction()?;
         self.view(context, key, need)
     }
 

@@ -1,16 +1,16 @@
 //! The commands that store, merge and delete values of any type.
 
 use firn_json::{Edits, Kind, LastStep, Need, Splice, Text};
+use firn_kv::storage::document::meter::JsonMeter;
+use firn_kv::storage::document::{Document, is_document};
 use firn_store::budget::Usage;
 use firn_store::expiry::Expiry;
 
 use crate::commands::firn::NOT_IN_MULTI;
-use crate::commands::json::meter::JsonMeter;
 use crate::commands::json::selection::{NO_KEY, Selection, optional_path};
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, WRONG_TYPE, command_error};
 use crate::pubsub::event::notify;
-use crate::storage::document::{Document, is_document};
 use crate::syntax::args::{Args, int};
 
 const NOT_AT_ROOT: CommandError = command_error("ERR new objects must be created at the root");
@@ -128,7 +128,7 @@ fn store(
     action: Action,
     when: When,
 ) -> Result<bool, CommandError> {
-    context.need_transaction()?;
+    context.require_transaction()?;
     let value = selection.parse(context, input)?;
     if selection.path.is_root() && action == Action::Replace {
         return set_root(context, key, &value, when);
@@ -210,7 +210,7 @@ pub(crate) fn mset(context: &mut Context, args: Args<'_>) -> CommandResult {
             "ERR wrong number of arguments for 'json.mset' command",
         ));
     }
-    let mut meter = JsonMeter::new();
+    let mut meter = JsonMeter::default();
     for at in (1..args.len()).step_by(WORDS_PER_VALUE) {
         let key = args.get(at);
         let mut selection = Selection::with_meter(context, args.get(at + 1), meter)?;
@@ -351,8 +351,8 @@ pub(crate) fn replace_key(context: &mut Context, args: Args<'_>) -> CommandResul
         }
     }
     let key = args.get(1);
-    context.need_transaction()?;
-    let value = JsonMeter::new().run(context, |meter| Text::parse(args.get(2), meter))?;
+    context.require_transaction()?;
+    let value = JsonMeter::default().run(context, |meter| Text::parse(args.get(2), meter))?;
     if when != When::Always {
         context.require_version(key)?;
     }

@@ -1,11 +1,12 @@
 //! `XDEL`, `XDELEX` and `XACKDEL`: deleting entries by ID.
 
-use crate::commands::stream::Stream;
-use crate::commands::stream::group::Group;
-use crate::commands::stream::id::Id;
+use firn_kv::meter::cost;
+use firn_kv::storage::stream::Stream;
+use firn_kv::storage::stream::group::Group;
+use firn_kv::storage::stream::id::Id;
+
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
-use crate::meter::cost;
 use crate::pubsub::event::notify;
 use crate::syntax::args::{Args, integer};
 
@@ -73,7 +74,7 @@ impl References {
 pub(crate) fn xdel(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut deleted = 0;
     if let Some(mut stream) = Stream::fetch(s, args.get(1))? {
-        for id in Id::parse_all(args.from(2))? {
+        for id in Id::parse_all(args.from(2).iter())? {
             deleted += i64::from(stream.delete(s, id)?);
         }
         if deleted > 0 {
@@ -132,7 +133,7 @@ fn delete(s: &mut Context, key: &[u8], name: Option<&[u8]>, args: Args<'_>) -> C
         return Ok(());
     };
     let len = stream.len;
-    for id in Id::parse_all(ids)? {
+    for id in Id::parse_all(ids.iter())? {
         let outcome = match group_index {
             Some(group_index) if !stream.acknowledge(s, &mut groups[group_index], id)? => NOT_FOUND,
             _ if !references.release(s, &mut stream, &mut groups, id)? => STILL_REFERENCED,

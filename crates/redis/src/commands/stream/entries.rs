@@ -1,11 +1,12 @@
 //! Commands on the entries of streams.
 
+use firn_kv::storage::stream::id::Id;
+use firn_kv::storage::stream::{Entry, Stream};
 use smallvec::SmallVec;
 
 use crate::commands::reply_limit::RepeatLimit;
-use crate::commands::stream::id::Id;
 use crate::commands::stream::trim::Trim;
-use crate::commands::stream::{Entry, Stream, write_entries};
+use crate::commands::stream::{write_entries, write_range};
 use crate::context::Context;
 use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
@@ -127,7 +128,7 @@ fn range(s: &mut Context, args: Args<'_>, reverse: bool) -> CommandResult {
         return Ok(());
     }
     match stream {
-        Some(stream) => stream.write_range(s, ids, reverse, max, true)?,
+        Some(stream) => write_range(s, &stream, ids, reverse, max, true)?,
         None => s.out.array(0),
     }
     Ok(())
@@ -367,7 +368,14 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
             s.out.array(2);
         }
         s.out.bulk(key);
-        stream.write_range(s, (*first, Id::MAX), false, options.count, found.len() == 1)?;
+        write_range(
+            s,
+            &stream,
+            (*first, Id::MAX),
+            false,
+            options.count,
+            found.len() == 1,
+        )?;
         limit.add(s.out.bytes.len() - before)?;
         s.charge_replies()?;
     }

@@ -1,10 +1,12 @@
 //! Consumer groups: each entry is delivered to one consumer of a group, which acknowledges it after processing.
 
+use firn_kv::storage::stream::group::{Group, Pending};
+use firn_kv::storage::stream::id::Id;
+use firn_kv::storage::stream::{Entry, Stream, size_of_fields};
+
 use crate::commands::reply_limit::RepeatLimit;
 use crate::commands::stream::entries::{ReadOptions, write_streams};
-use crate::commands::stream::group::{Group, Pending};
-use crate::commands::stream::id::Id;
-use crate::commands::stream::{Entry, Stream, size_of_entries, size_of_fields, write_entries};
+use crate::commands::stream::{size_of_entries, write_entries};
 use crate::context::Context;
 use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
@@ -335,7 +337,7 @@ pub(crate) fn xack(s: &mut Context, args: Args<'_>) -> CommandResult {
     if let Some(mut stream) = Stream::fetch(s, args.get(1))?
         && let Some(mut group) = stream.group(s, args.get(2))?
     {
-        for id in Id::parse_all(args.from(3))? {
+        for id in Id::parse_all(args.from(3).iter())? {
             done += i64::from(stream.acknowledge(s, &mut group, id)?);
         }
         if done > 0 {

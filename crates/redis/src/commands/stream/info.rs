@@ -1,8 +1,10 @@
 //! `XINFO`: introspection of streams, groups and consumers.
 
-use crate::commands::stream::group::Group;
-use crate::commands::stream::id::Id;
-use crate::commands::stream::{Stream, write_entry};
+use firn_kv::storage::stream::Stream;
+use firn_kv::storage::stream::group::Group;
+use firn_kv::storage::stream::id::Id;
+
+use crate::commands::stream::{write_entry, write_range};
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error, command_error_with};
 use crate::syntax::args::{Args, int};
@@ -85,7 +87,7 @@ pub(crate) fn stream(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.out.map(9);
     write_head(s, &stream);
     s.out.bulk(b"entries");
-    stream.write_range(s, (Id::ZERO, Id::MAX), false, max, false)?;
+    write_range(s, &stream, (Id::ZERO, Id::MAX), false, max, false)?;
     s.out.bulk(b"groups");
     s.out.array(groups.len());
     for group in &groups {

@@ -1,8 +1,9 @@
 //! Trimming of streams, by `XTRIM` and `XADD`.
 
-use crate::commands::stream::Stream;
+use firn_kv::storage::stream::Stream;
+use firn_kv::storage::stream::id::Id;
+
 use crate::commands::stream::delete::References;
-use crate::commands::stream::id::Id;
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
 use crate::pubsub::event::notify;

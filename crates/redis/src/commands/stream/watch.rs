@@ -4,34 +4,13 @@
 //! deleted it, or changed its expiry or the counters of its entries.
 
 use firn_engine::{Change, SeqNo};
-use firn_io::codec::{put_bytes, put_varint_u64};
+use firn_kv::storage::Collection;
+use firn_kv::storage::stream::Stream;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::history::has_change;
 
-use super::{ENTRY_TAG, Stream};
 use crate::context::{Context, KeyEntry, Watched};
 use crate::error::CommandError;
-use crate::storage::{Collection, Elements};
-
-impl Stream {
-    /// Covers the entries of a small stream. A large one that was created again has another ID.
-    fn digest(&self) -> u64 {
-        let collection = &self.rows.0;
-        let mut summary = collection.meta.to_vec();
-        put_varint_u64(&mut summary, self.expires_at_ms().unwrap_or(0));
-        put_varint_u64(&mut summary, collection.id().unwrap_or(0));
-        if let Elements::Inline(table) = &collection.rows {
-            let entries = table
-                .iter()
-                .filter(|(row, _)| row.starts_with(&[ENTRY_TAG]));
-            for (row, value) in entries {
-                put_bytes(&mut summary, row);
-                put_bytes(&mut summary, value);
-            }
-        }
-        xxhash_rust::xxh3::xxh3_64(&summary)
-    }
-}
 
 impl Context {
     /// A digest of everything in a stream but its consumer groups. `None` if the key has no stream.
@@ -69,7 +48,7 @@ impl Context {
         if self.stream_digest(&watched.ns, key)? != Some(stream.digest) {
             return Ok(false);
         }
-        self.need_blocking_pool()?;
+        self.require_blocking_pool()?;
         let counters = Collection::meta_of(key, &found.value);
         let expiry_ms = found.expiry.map(|expiry| expiry.at_ms);
         let is_other_change = |change: &Change<'_>| match *change {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use firn_engine::{Db, Namespace, Options, ScanOptions, WriteBatch, WriteOptions};
 use firn_io::Env;
 use firn_io::clock::ManualClock;
+use firn_kv::storage::pointers;
 use firn_replica::index_marks::ENTRIES;
 use firn_replica::transport::BoxFuture;
 use firn_search::legacy::entries::{DEADLINE, RECORD, deadline_of};
@@ -20,7 +21,6 @@ use super::{Reclaimer, RunCommands};
 use crate::search::Upkeep;
 use crate::search::index::Index;
 use crate::state::Redis;
-use crate::storage::pointers;
 use crate::testing::run;
 
 const SUBKEYS: &str = "\u{1}rows/0";

@@ -5,14 +5,14 @@
 
 use firn_engine::Durability;
 use firn_io::rng::Rng;
+use firn_kv::storage::ttl_index;
+use firn_kv::storage::view::{View, is_written};
 use firn_replica::index_marks::{ENTRIES, MARK};
 use firn_store::backend::batch::Batch;
 
 use super::{Fixture, SUBKEYS};
 use crate::reclaim::table::Tables;
 use crate::reclaim::visit::{Source, Visit};
-use crate::storage::ttl_index;
-use crate::storage::view::{View, is_written};
 
 /// Subkeys escape the zero byte, and those of the empty key lie between the queues.
 const KEYS: [&str; 6] = ["", "\0", "a", "a\0b", "b", "c"];

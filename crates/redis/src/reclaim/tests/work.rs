@@ -1,6 +1,7 @@
 //! What the reclaimer reads and writes, and when.
 
 use firn_engine::Durability;
+use firn_kv::storage::view::{View, is_written};
 use firn_replica::index_marks::ENTRIES;
 use firn_replica::shard::Span;
 use firn_store::backend::history::may_have_written;
@@ -9,7 +10,6 @@ use firn_store::testing::START_MS;
 use super::{Fixture, SUBKEYS};
 use crate::reclaim::table::TableId;
 use crate::reclaim::visit::{Source, Visit};
-use crate::storage::view::{View, is_written};
 use crate::testing::{ADMIN, call, request_of};
 
 const HASHES: usize = 300;
@@ -178,7 +178,7 @@ async fn writers_wait_only_while_they_outrun_a_backlog() {
     store.pass(63);
     store.round(false).await;
     let redis = store.redis.clone();
-    let backlog = &redis.backlog;
+    let backlog = &redis.kv.backlog;
     assert_eq!(backlog.age(redis.store.time_ms()).as_secs(), 62);
     let fields: String = (0..1_500).map(|field| format!(" {field} v")).collect();
     store
@@ -188,10 +188,10 @@ async fn writers_wait_only_while_they_outrun_a_backlog() {
     assert_eq!(store.run("HLEN many").await, ":1500");
     assert_eq!(backlog.delayed_requests(), 0);
     // So it is for the part of a transaction that another shard has sent.
-    redis.wait_for_reclaimer(&[b"a field"]).await;
+    redis.kv.wait_for_reclaimer(&[b"a field"]).await;
     assert_eq!(backlog.delayed_requests(), 0);
-    let (queued, _) = crate::storage::ttl_index::row(b"key", b"field", 1);
-    redis.wait_for_reclaimer(&[&queued]).await;
+    let (queued, _) = firn_kv::storage::ttl_index::row(b"key", b"field", 1);
+    redis.kv.wait_for_reclaimer(&[&queued]).await;
     assert_eq!(backlog.delayed_requests(), 1);
     let (reply, _) = tokio::join!(biased; crate::testing::run(&redis, "DEL many"), store.drain());
     assert_eq!((&*reply, backlog.delayed_requests()), (":1", 2));

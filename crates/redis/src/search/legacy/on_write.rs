@@ -1,5 +1,7 @@
 //! Writes the entries of the documents that a step has changed, in the same transaction.
 
+use firn_kv::meter::cost;
+use firn_kv::storage::Type;
 use firn_replica::index_marks::ENTRIES;
 use firn_search::legacy::entries::{Entries, changes, deadline_of};
 use firn_store::backend::ScopedNamespace;
@@ -9,11 +11,9 @@ use firn_store::txn::write_set::PendingWrite;
 
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult};
-use crate::meter::cost;
 use crate::search::content::type_of;
 use crate::search::index::{Definitions, Index};
 use crate::search::planted::{self, Bug};
-use crate::storage::Type;
 
 /// A key that a step has written or deleted, and an index that covers it.
 struct Changed<'a> {
@@ -67,7 +67,7 @@ impl Context {
         let entries = match self.store().system_namespace(ENTRIES)? {
             Some(entries) => entries,
             None => {
-                self.need_blocking_pool()?;
+                self.require_blocking_pool()?;
                 self.store().create_system_namespace(ENTRIES)?
             }
         };
@@ -112,7 +112,7 @@ impl Context {
             .as_ref()
             .is_some_and(|new| deadline_of(new.record()).is_some());
         if expires && old.and_then(deadline_of).is_none() {
-            self.redis().backlog.record_queued();
+            self.kv().backlog.record_queued();
         }
         let changes = changes(&key, old, new.as_ref());
         self.spend(changes.len() * cost::ACCESS)?;

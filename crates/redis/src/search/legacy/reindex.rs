@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use firn_engine::{Condition, Durability, Namespace, Scan};
+use firn_kv::storage::view::{Custody, View, is_written, unchanged, unrestricted};
 use firn_replica::index_marks::{DEFINITIONS, ENTRIES, STAMP, mark_of};
 use firn_replica::shard::Span;
 use firn_search::legacy::entries::{Entries, changes};
@@ -16,7 +17,6 @@ use crate::context::Context;
 use crate::search::corpus::{reader, unreadable};
 use crate::search::index::{Definitions, Index};
 use crate::state::Redis;
-use crate::storage::view::{Custody, View, is_written, unchanged, unrestricted};
 
 /// A batch takes no further key once it has this many bytes.
 const MAX_BATCH_BYTES: usize = 256 << 10;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use firn_engine::{Namespace, ScanOptions, SeqNo, formats};
+use firn_kv::storage::view::{Custody, View};
 use firn_replica::index_marks::{MARK, read_mark};
 use firn_replica::shard::Span;
 use firn_store::backend::find_namespace;
@@ -12,7 +13,6 @@ use firn_store::range::successor;
 use crate::search::index::{INDEX, Index, encode_position, span_of};
 use crate::search::legacy::reindex::Reindexer;
 use crate::state::Redis;
-use crate::storage::view::{Custody, View};
 
 /// A step looks at no more keys.
 const KEYS_PER_STEP: usize = if cfg!(test) { 4 } else { 1_024 };

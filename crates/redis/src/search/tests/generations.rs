@@ -351,21 +351,21 @@ async fn garbage_in_an_index_shows_in_the_backlog_and_slows_its_writers() {
         redis.store.clock().sleep(WAIT);
         redis.index_pace.record_marked(10_000);
         upkeep.step(&redis).unwrap();
-        let age = || redis.backlog.age(redis.store.time_ms());
+        let age = || redis.kv.backlog.age(redis.store.time_ms());
         assert_eq!(
             (age(), redis.index_pace.marks()),
             (WAIT, 10_000 - writes),
             "{cause}"
         );
         let catch_up = async {
-            while redis.backlog.delayed_requests() == 0 {
+            while redis.kv.backlog.delayed_requests() == 0 {
                 tokio::task::yield_now().await;
             }
             while upkeep.step(&redis).unwrap() {}
         };
         tokio::join!(run(&redis, "HSET d9 g x"), catch_up);
         assert_eq!(
-            (age(), redis.backlog.reclaimed()),
+            (age(), redis.kv.backlog.reclaimed()),
             (Duration::ZERO, reclaimed),
             "{cause}"
         );

@@ -25,7 +25,7 @@ fn admits(redis: &Redis, bytes: usize) -> bool {
         bytes,
         &[],
         None,
-        &redis.backlog
+        &redis.kv.backlog
     )))
 }
 
@@ -82,12 +82,12 @@ async fn the_marks_of_blind_writes_hold_nobody() {
 async fn large_writes_go_one_by_one_and_small_ones_pass_them() {
     let redis = with_unindexed(0).await;
     let pace = &redis.index_pace;
-    let hanging = pace.admit(MIB, &[7], None, &redis.backlog).await;
-    let mut first = pin!(pace.admit(MIB, &[7], None, &redis.backlog));
-    let mut second = pin!(pace.admit(MIB, &[7], None, &redis.backlog));
+    let hanging = pace.admit(MIB, &[7], None, &redis.kv.backlog).await;
+    let mut first = pin!(pace.admit(MIB, &[7], None, &redis.kv.backlog));
+    let mut second = pin!(pace.admit(MIB, &[7], None, &redis.kv.backlog));
     assert!(!is_ready(first.as_mut()) && !is_ready(second.as_mut()));
     assert!(admits(&redis, 100));
-    let is_same_key_admitted = is_ready(pin!(pace.admit(100, &[7], None, &redis.backlog)));
+    let is_same_key_admitted = is_ready(pin!(pace.admit(100, &[7], None, &redis.kv.backlog)));
     assert!(!is_same_key_admitted);
     empty_turn(pace);
     assert!(!admits(&redis, MIB), "a newcomer has passed the queue");

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use firn_engine::key::NamespaceId;
 use firn_engine::{Condition, Durability, Namespace, Scan, ScanOptions, SeqNo};
+use firn_kv::storage::view::is_written;
 use firn_replica::index_marks::{Mark, QUEUE, version_of_row};
 use firn_replica::shard::Span;
 use firn_replica::wire::Reader;
@@ -23,7 +24,6 @@ use crate::search::pace::{MAX_MARKS, MAX_TURNS_LEFT};
 use crate::search::rows::{Allowance, StoredRows, error_of};
 use crate::search::upkeep::lag::Work;
 use crate::search::upkeep::turn::Turn;
-use crate::storage::view::is_written;
 
 /// A stage takes no further key after this time, or after this many.
 const STAGE_TIME: Duration = Duration::from_millis(40);

@@ -5,7 +5,7 @@
 //! | `turn` | a snapshot, and the batch that is decided from it |
 //! | `lifecycle` | begins and deletes generations |
 //! | `indexing` | indexes marked keys, expired ones and outdated spans |
-//! | `lag` | its part of the [backlog](crate::state::backlog) |
+//! | `lag` | its part of the [backlog](firn_kv::state::backlog) |
 
 mod indexing;
 mod lag;
@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_engine::{ScanOptions, SeqNo, formats};
+use firn_kv::storage::view::View;
 use firn_replica::index_marks::{ENTRIES, MARK, QUEUE};
 use firn_replica::shard::SpanMap;
 use firn_store::backend::find_namespace;
@@ -28,7 +29,6 @@ use crate::search::pace::TurnEnd;
 use crate::search::upkeep::lag::Lag;
 use crate::search::upkeep::turn::{Setting, Turn};
 use crate::state::Redis;
-use crate::storage::view::View;
 
 /// A shard with more legacy marks takes none from others, because each search reads them all.
 const MAX_LEGACY_MARKS: usize = 20_000;
@@ -62,9 +62,9 @@ impl Upkeep {
         }
         let stepped = self.try_step(redis);
         if stepped.is_ok() {
-            redis.backlog.set_indexes_due_since(self.lag.since_ms());
+            redis.kv.backlog.set_indexes_due_since(self.lag.since_ms());
         } else {
-            redis.backlog.record_index_failure(redis.store.time_ms());
+            redis.kv.backlog.record_index_failure(redis.store.time_ms());
         }
         match stepped {
             // It lacks memory, or could not write. That passes sooner if writers keep waiting.
@@ -127,7 +127,7 @@ impl Upkeep {
             marks_allowed: limit,
         };
         pace.end_turn(start, end);
-        redis.backlog.count_reclaimed(report.work.removed);
+        redis.kv.backlog.count_reclaimed(report.work.removed);
         if let Some(until_ms) = report.idle_until_ms {
             self.rest = Some(Rest {
                 version,

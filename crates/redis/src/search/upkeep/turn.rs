@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_engine::{Durability, Namespace, SeqNo};
+use firn_kv::storage::view::{View, is_written, unchanged};
 use firn_replica::index_marks::{COVERAGE, Coverage};
 use firn_replica::wire::Wire;
 use firn_store::backend::batch::Batch;
@@ -13,7 +14,6 @@ use firn_store::error::{Error, Result};
 use crate::search::generation::{self, Generations, TURN};
 use crate::search::index::{Definitions, Index, span_of};
 use crate::state::Redis;
-use crate::storage::view::{View, is_written, unchanged};
 
 /// All that can give the upkeep work, besides marks and deadlines.
 #[derive(Debug)]

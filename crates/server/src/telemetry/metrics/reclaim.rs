@@ -12,7 +12,7 @@ pub(super) struct ReclaimCollector(pub(super) Core);
 
 impl Collector for ReclaimCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> fmt::Result {
-        let backlog = &self.0.redis().backlog;
+        let backlog = &self.0.kv().backlog;
         let age = backlog.age(self.0.store().time_ms());
         let help = "Time for which the oldest expired data or outdated index entry has waited to be reclaimed";
         to.encode_descriptor("reclaim_backlog_seconds", help, None, MetricType::Gauge)?

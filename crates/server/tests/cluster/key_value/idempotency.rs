@@ -235,7 +235,7 @@ async fn a_full_store_answers_repeats_and_refuses_new_data() {
     let store = single_server().await;
     let node = Node(&store, (0, 0));
     let first = write_all(&store).await;
-    store.core((0, 0)).redis().maxmemory().configure(1);
+    store.core((0, 0)).kv().maxmemory().configure(1);
     assert_repeats_change_nothing(&store, &first).await;
     for headers in [&[(KEY, "new")][..], &[]] {
         node.send("PUT", "/v1/keys/n", headers, "1")

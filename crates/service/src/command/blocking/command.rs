@@ -9,7 +9,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
-use firn_redis::pubsub::event::{Event, notify};
+use firn_redis::pubsub::event::{Event, RedisEvent, notify};
 use firn_redis::request::{Blocked, Blocking};
 use firn_redis::syntax::args::Args;
 use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
@@ -194,7 +194,7 @@ impl Waiters {
             }
             // The front end must check the command again if users have changed, or the store has become full.
             let is_refusable = users != self.store.access().generation()
-                || self.redis.is_full() && command.is("denyoom");
+                || self.redis.kv.is_full() && command.is("denyoom");
             if has_blocked && is_refusable {
                 break;
             }

@@ -56,10 +56,14 @@ pub(crate) struct Waiters {
 }
 
 impl Waiters {
-    pub(crate) fn new(shards: &Shards, command_router: &Arc<CommandRouter>) -> Arc<Self> {
+    pub(crate) fn new(
+        redis: &Arc<Redis>,
+        shards: &Shards,
+        command_router: &Arc<CommandRouter>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&shards.store),
-            redis: Arc::clone(&shards.redis),
+            redis: Arc::clone(redis),
             members: Arc::clone(&shards.members),
             router: Arc::clone(&shards.router),
             watcher: Arc::clone(&shards.watcher),

@@ -6,12 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_engine::{SelectPart, SeqNo};
-use firn_redis::context::shard_reads::{KeyScan, Page, span_of_prefix};
-use firn_redis::context::{
-    KeyEntry, KeyPart, {self},
-};
-use firn_redis::storage::Collection;
-use firn_redis::wire::chunk::Demand;
+use firn_kv::chunk::Demand;
+use firn_kv::storage::Collection;
+use firn_kv::txn::shard_reads::{KeyScan, Page, span_of_prefix};
+use firn_redis::context::{self, KeyEntry, KeyPart};
 use firn_replica::shard::{ShardId, Span};
 use firn_shard::commit::owner::{Stored, SubkeysCall};
 use firn_store::backend::ScopedNamespace;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use firn_api::code::Code;
-use firn_redis::storage::transfer::has_expiring_fields;
+use firn_kv::storage::transfer::has_expiring_fields;
 use firn_replica::shard::ShardId;
 use firn_shard::agreement::clock::CONVERGENCE_ADVICE;
 use firn_shard::commit::owner::Stored;

@@ -78,10 +78,14 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    pub(crate) fn new(shards: &Shards, key_counter: &Arc<KeyCounter>) -> Arc<Self> {
+    pub(crate) fn new(
+        redis: &Arc<Redis>,
+        shards: &Shards,
+        key_counter: &Arc<KeyCounter>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&shards.store),
-            redis: Arc::clone(&shards.redis),
+            redis: Arc::clone(redis),
             members: Arc::clone(&shards.members),
             rpc: Arc::clone(&shards.rpc),
             router: Arc::clone(&shards.router),

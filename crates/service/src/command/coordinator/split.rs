@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use firn_engine::Namespace;
 use firn_engine::key::NamespaceId;
-use firn_redis::storage::{Collection, pointers, read_prefix, ttl_index};
+use firn_kv::storage::{Collection, pointers, read_prefix, ttl_index};
 use firn_replica::shard::{NamespaceKind, ShardId};
 use firn_shard::routing::part::{Part, Share, reader, subkeys_name};
 use firn_store::backend::batch::Batch;

@@ -37,6 +37,7 @@ mod ranges;
 pub(crate) mod remote;
 pub(crate) mod route;
 pub(crate) mod scripts;
+pub(crate) mod search;
 mod spread;
 
 use std::sync::Arc;
@@ -75,6 +76,7 @@ pub(crate) struct CommandRouter {
 
 impl CommandRouter {
     pub(crate) fn new(
+        redis: &Arc<Redis>,
         shards: &Shards,
         range_reader: &Arc<RangeReader>,
         key_counter: &Arc<KeyCounter>,
@@ -83,7 +85,7 @@ impl CommandRouter {
     ) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(&shards.store),
-            redis: Arc::clone(&shards.redis),
+            redis: Arc::clone(redis),
             members: Arc::clone(&shards.members),
             rpc: Arc::clone(&shards.rpc),
             router: Arc::clone(&shards.router),

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::formats;
+use firn_kv::batch::KvBatch;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, FencedBy};
-use firn_redis::kv_batch::KvBatch;
 use firn_redis::spec::facts::Spread;
 use firn_redis::syntax::args::Args;
 use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use firn_redis::import::batch;
 use firn_redis::reply::ReplyBuffer;
 use firn_redis::state::script_registry::{Kind, ScriptId};
@@ -92,7 +93,11 @@ impl CommandRouter {
         let mut reply = ReplyBuffer::new();
         let mut ends = Vec::new();
         for id in ids {
-            if !self.catalog.all_shards_have_script(id).await? {
+            if !self
+                .catalog
+                .all_shards_have_script(id.as_bytes().to_vec())
+                .await?
+            {
                 return Ok(None);
             }
             reply.bulk(id.as_bytes());
@@ -140,7 +145,10 @@ impl CommandRouter {
         let loaded = loaded_scripts(request);
         if !loaded.is_empty() {
             // The scripts are loaded either way. Without a receipt, the next load needs all shards again.
-            let _ = self.catalog.write_script_receipts(&loaded).await;
+            let ids = loaded
+                .iter()
+                .map(|id| Bytes::copy_from_slice(id.as_bytes()));
+            let _ = self.catalog.write_script_receipts(ids.collect()).await;
         }
         Ok(())
     }

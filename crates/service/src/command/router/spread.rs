@@ -59,10 +59,10 @@ fn run_handler(context: &mut Context, request: &CommandRequest, reads: &Reads) -
     let (Some(command), args) = request.commands.get(0) else {
         return Ok(());
     };
-    context.txn.is_spread = true;
+    context.is_spread = true;
     let writes = context.txn.write_set.insert(Box::<WriteSet>::default());
     for (key, found) in reads {
-        writes.record_read(&context.ns, key, found);
+        writes.record_read(&context.txn.ns, key, found);
     }
     context.run_step(|context| context.run(command.run, command, args))
 }
@@ -160,7 +160,7 @@ impl CommandRouter {
         let look_up = move || Ok((Task::new(&context, request.commands.get(0).1), context));
         let (task, mut context) = self.store.blocking(look_up).await?;
         let task = task?;
-        let outcome = self.scanner.search_over_shards(&task, level).await?;
+        let outcome = self.search_over_shards(&task, level).await?;
         let reply = move || task.reply(&outcome, &mut context).map(|()| context);
         Ok(self.store.blocking(reply).await?)
     }

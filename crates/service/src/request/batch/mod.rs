@@ -3,7 +3,7 @@
 //! | A batch that | Is |
 //! |---|---|
 //! | has only blind writes and conditions on keys | written as it is (`plain`, `notify`) |
-//! | reads or has documents | a [job](firn_redis::kv_batch) of the executor |
+//! | reads or has documents | a [job](firn_kv::batch) of the executor |
 //! | is plain, and has an idempotency key | written with its result; if any condition fails, a job decides again |
 //!
 //! So only a job ever reads a stored result, or stores a failure.
@@ -18,8 +18,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::{Durability, formats};
-use firn_redis::kv_batch::Condition;
-pub use firn_redis::kv_batch::{Action, Found, KvBatch, Op};
+use firn_kv::batch::Condition;
+pub use firn_kv::batch::{Action, Found, KvBatch, Op};
 use firn_redis::request::{CommandRequest, CommandResponse};
 use firn_replica::shard::results;
 use firn_replica::transport::BoxFuture;
@@ -127,7 +127,7 @@ impl Service {
                 }
                 return done.map_err(explain_full_disk);
             }
-            batch.require_room(self.redis())?;
+            batch.require_room(self.kv())?;
             if batch.is_plain() {
                 return self.apply_plain(batch, namespaces, None, durability).await;
             }
@@ -226,7 +226,7 @@ impl Service {
         let request = self.store().inline_or_blocking(batch.bytes(), hash).await?;
         let slot = Arc::new(ResultSlot { row_key, request });
         // In a full store, the job answers a repeat and refuses a new write.
-        if batch.require_room(self.redis()).is_ok() {
+        if batch.require_room(self.kv()).is_ok() {
             let result = NewResult {
                 slot: ResultSlot::clone(&slot),
                 rows,

@@ -20,9 +20,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::Durability;
-use firn_redis::kv_batch::{Action, Condition, KvBatch, Op};
+use firn_kv::batch::{Action, Condition, KvBatch, Op};
+use firn_kv::databases::{database_among, database_name};
 use firn_redis::pubsub::event::{Event, notify};
-use firn_redis::syntax::databases::{database_among, database_name};
 use firn_replica::cancellation::run_detached;
 use firn_replica::transport::BoxFuture;
 use firn_store::backend::ScopedNamespace;
@@ -162,7 +162,7 @@ impl Service {
         let batch = NotifyingBatch {
             request,
             flags: self.redis().notify_flags(),
-            database_count: self.redis().database_count(),
+            database_count: self.kv().database_count(),
         };
         let service = self.clone();
         let write = async move {

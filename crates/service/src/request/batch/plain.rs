@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_engine::Durability;
-use firn_redis::kv_batch::{Action, Condition, KvBatch, Op};
+use firn_kv::batch::{Action, Condition, KvBatch, Op};
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
@@ -91,8 +91,7 @@ impl Service {
             return Ok(None);
         };
         let bytes = op.key.len() + value.len();
-        if bytes > INLINE_WRITE_BYTES || self.redis().notify_flags() != 0 || self.redis().is_full()
-        {
+        if bytes > INLINE_WRITE_BYTES || self.redis().notify_flags() != 0 || self.kv().is_full() {
             return Ok(None);
         }
         self.store().check_size(&op.key, value.len())?;

@@ -2,7 +2,7 @@
 
 use firn_api::code::Code;
 use firn_engine::key::prefix_end;
-use firn_redis::kv_batch::{Action, KvBatch, Op};
+use firn_kv::batch::{Action, KvBatch, Op};
 use firn_redis::table::COMMANDS;
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;

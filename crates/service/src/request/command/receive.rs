@@ -7,17 +7,13 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_redis::context::wait::Unblock;
 use firn_redis::execute::local::Origin;
-use firn_redis::pubsub::message::{RELAYED, UPGRADE_FOR_SHARDS};
+use firn_redis::pubsub::message::RELAYED;
 use firn_redis::request::{AttemptResult, CommandResponse};
-use firn_redis::wire::{
-    Header, {self},
-};
-use firn_replica::Write;
-use firn_replica::planted::{
-    Bug, {self},
-};
-use firn_replica::tasks;
+use firn_redis::wire::{self, Header};
+use firn_replica::planted::{self, Bug};
 use firn_replica::transport::BoxFuture;
+use firn_replica::{Write, tasks};
+use firn_shard::rpc::message::UPGRADE_FOR_SHARDS;
 use firn_store::access::Caller;
 use firn_store::dedup::RequestId;
 use firn_store::error::{Error, RETRY_SOON_MS};

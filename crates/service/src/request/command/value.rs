@@ -132,7 +132,7 @@ impl Service {
         Box::pin(async move {
             let mut request = self.request_of(namespace, commands)?;
             // Only numbered databases have keyspace notifications.
-            if self.redis().database_of(namespace).is_some() {
+            if self.kv().database_of(namespace).is_some() {
                 request.notify_flags = self.redis().notify_flags();
             }
             if let Some(key) = key
@@ -276,7 +276,7 @@ impl Service {
             }
             command_list.push(row, args);
         }
-        let db = self.redis().database_of(namespace);
+        let db = self.kv().database_of(namespace);
         Ok(CommandRequest {
             db: db.unwrap_or(0),
             namespace: db.is_none().then(|| namespace.to_owned()),

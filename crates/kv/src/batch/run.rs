@@ -1,0 +1,315 @@
+//! Runs a batch as one step of a job: first all conditions, then the actions in order.
+//!
+//! A step writes each key once. So all operations on a key report the version of its last value.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_engine::SeqNo;
+use firn_engine::batch::BatchReader;
+use firn_engine::key::Kind;
+use firn_json::Text;
+use firn_store::access::Right;
+use firn_store::budget::{COUNTED_REPLY_BYTES, Usage};
+use firn_store::error::Error;
+use firn_store::expiry::Expiry;
+use firn_store::fingerprint::EntryHash;
+use firn_store::limits::check_reply_bytes;
+use firn_store::range::Range;
+
+use crate::batch::{Action, Condition, Found, KvBatch, Op};
+use crate::error::{CommandError, CommandResult};
+use crate::event::notify;
+use crate::integer::integer;
+use crate::meter::cost;
+use crate::storage::document::meter::JsonMeter;
+use crate::storage::document::{Document, is_document};
+use crate::storage::kind::type_name;
+use crate::txn::Transaction;
+use crate::txn::scan::scan_range;
+use crate::view::collections::wrong_type;
+
+/// What a batch needs of the job that runs it.
+pub trait Host {
+    /// The transaction of the job.
+    fn txn(&mut self) -> &mut Transaction;
+
+    /// Refuses a caller whose command rules forbid it to write JSON documents.
+    fn require_document_writes(&self) -> CommandResult;
+}
+
+/// One pass over an operation, which has this index.
+type Pass<'a> = &'a mut dyn FnMut(&mut dyn Host, &Op, u32) -> CommandResult;
+
+impl KvBatch {
+    /// Applies the operations, and returns what its gets and increments have found.
+    pub fn run(&self, host: &mut dyn Host) -> Result<Vec<Found>, CommandError> {
+        let mut results = Vec::new();
+        let mut result_bytes = 0;
+        self.for_each(host, &mut |host, op, _| check(host.txn(), op))?;
+        self.for_each(host, &mut |host, op, index| {
+            apply(host, op)?;
+            if op.action.returns_value()
+                && let Some(found) = get(host.txn(), &op.key, index)?
+            {
+                result_bytes += found.value.len();
+                charge_results(host.txn(), result_bytes)?;
+                results.push(found);
+            }
+            Ok(())
+        })?;
+        Ok(results)
+    }
+
+    /// Runs a pass over each operation, in its namespace.
+    fn for_each(&self, host: &mut dyn Host, pass: Pass<'_>) -> CommandResult {
+        let db = host.txn().db;
+        let notify_flags = host.txn().notify_flags;
+        let mut selected = None;
+        let done = self.ops.iter().enumerate().try_for_each(|(index, op)| {
+            let txn = host.txn();
+            let name = self.namespace_of(op);
+            if selected.replace(name) != Some(name) {
+                txn.select_namespace(name)?;
+                // Only numbered databases have keyspace notifications.
+                let db = txn.kv().database_of(name);
+                txn.db = db.unwrap_or(0);
+                txn.notify_flags = if db.is_some() { notify_flags } else { 0 };
+            }
+            txn.spend(cost::ACCESS)?;
+            pass(host, op, index as u32).map_err(|failure| match failure {
+                CommandError::Error(_) | CommandError::Failed(_) => {
+                    failure.into_error().at(index).into()
+                }
+                stop => stop,
+            })
+        });
+        host.txn().db = db;
+        host.txn().notify_flags = notify_flags;
+        done
+    }
+
+    /// For each operation, the index of the write in the attempt's batch that has given its key a new version. The
+    /// step's writes begin at the index `first`.
+    pub fn write_indexes(&self, txn: &mut Transaction, first: usize) -> Vec<Option<usize>> {
+        let db = txn.store().engine().clone();
+        let mut of_keys = HashMap::new();
+        let mut of_ranges = HashMap::new();
+        let reader = txn.batch.reader();
+        let written = reader
+            .into_iter()
+            .flat_map(BatchReader::operations)
+            .flatten();
+        for (index, write) in written.enumerate().skip(first) {
+            if write.kind == Kind::RangeDelete {
+                of_ranges.insert((write.namespace, write.key), index);
+            } else {
+                of_keys.insert((write.namespace, write.key), index);
+            }
+        }
+        let index_of = |op: &Op| {
+            let namespace = db.namespace(self.namespace_of(op)).ok()?.id();
+            let index = match op.action {
+                Action::Check | Action::CheckRange { .. } => return None,
+                Action::DeleteRange { .. } => of_ranges.get(&(namespace, op.first_key())).copied(),
+                _ => of_keys.get(&(namespace, op.first_key())).copied(),
+            };
+            // A later range delete has replaced the write. Those come first in the batch.
+            if index.is_none() && op.action.writes() {
+                return Some(first);
+            }
+            index
+        };
+        self.ops.iter().map(index_of).collect()
+    }
+}
+
+fn check(txn: &mut Transaction, op: &Op) -> CommandResult {
+    if let Action::CheckRange { range, hash } = &op.action {
+        return check_range(txn, range, *hash);
+    }
+    let Some(condition) = op.condition else {
+        return Ok(());
+    };
+    txn.require_version(&op.key)?;
+    let version = txn.fetch_metadata(&op.key)?.map(|found| found.version);
+    if !condition.to_engine().holds(version.map(SeqNo)) {
+        return Err(Condition::failure(version).into());
+    }
+    Ok(())
+}
+
+fn check_range(txn: &Transaction, range: &Range, expected: EntryHash) -> CommandResult {
+    let mut hash = EntryHash::default();
+    if !range.is_empty() {
+        let reverse = false;
+        let keys_only = true;
+        scan_range(
+            txn,
+            &txn.ns,
+            range.bounds(),
+            reverse,
+            keys_only,
+            &mut |entry| {
+                hash.add(entry.key, entry.version);
+                Ok(true)
+            },
+        )?;
+    }
+    if hash != expected {
+        let detail = "the range has changed since it was read";
+        return Err(Error::new(Code::ConditionFailed, detail).into());
+    }
+    Ok(())
+}
+
+fn apply(host: &mut dyn Host, op: &Op) -> CommandResult {
+    let txn = host.txn();
+    let key = &op.key[..];
+    match &op.action {
+        Action::Put { expiry, .. } if has_passed(txn, *expiry) => delete(txn, key),
+        Action::Put { value, expiry } => put(txn, key, value, *expiry),
+        Action::PutDocument {
+            value,
+            expiry,
+            only_over_document,
+        } => {
+            if *only_over_document && !holds_document(txn, key)? {
+                return put(txn, key, value, *expiry);
+            }
+            host.require_document_writes()?;
+            let txn = host.txn();
+            put_document(txn, key, value, *expiry)?;
+            if has_passed(txn, *expiry) {
+                return delete(txn, key);
+            }
+            Ok(())
+        }
+        Action::Delete => delete(txn, key),
+        Action::DeleteRange { range } => {
+            let ns = txn.ns.clone();
+            txn.delete_range(&ns, op.first_key().to_vec(), range.end.clone())
+        }
+        Action::Increment { by } => increment(txn, key, *by),
+        Action::SetExpiry { expiry } => set_expiry(txn, key, *expiry),
+        Action::Get | Action::Check | Action::CheckRange { .. } => Ok(()),
+    }
+}
+
+/// Whether an expiry names a time that has passed.
+fn has_passed(txn: &mut Transaction, expiry: Option<Expiry>) -> bool {
+    expiry.is_some_and(|expiry| expiry.ttl_ms.is_none() && expiry.at_ms <= txn.time_ms())
+}
+
+fn put(txn: &mut Transaction, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> CommandResult {
+    txn.put(key, value, expiry)?;
+    txn.event(notify::STRING, "set", key);
+    if expiry.is_some() {
+        txn.event(notify::GENERIC, "expire", key);
+    }
+    Ok(())
+}
+
+fn holds_document(txn: &mut Transaction, key: &[u8]) -> Result<bool, CommandError> {
+    let found = txn.fetch_metadata(key)?;
+    Ok(found.is_some_and(|found| is_document(&found.value, found.is_typed)))
+}
+
+fn put_document(
+    txn: &mut Transaction,
+    key: &[u8],
+    text: &[u8],
+    expiry: Option<Expiry>,
+) -> CommandResult {
+    let text = JsonMeter::default().run(txn, |meter| Text::parse(text, meter))?;
+    if let Some(found) = txn.fetch_metadata(key)? {
+        Document::clear_replaced(txn, key, &found)?;
+    }
+    Document::create(txn, key, text.as_bytes(), expiry)?;
+    txn.event(notify::MODULE, "json.set", key);
+    Ok(())
+}
+
+fn delete(txn: &mut Transaction, key: &[u8]) -> CommandResult {
+    if txn.notify_flags & notify::GENERIC != 0 && txn.fetch_metadata(key)?.is_some() {
+        txn.event(notify::GENERIC, "del", key);
+    }
+    txn.delete(key)
+}
+
+fn increment(txn: &mut Transaction, key: &[u8], by: i64) -> CommandResult {
+    let mut old = 0;
+    let mut expiry = None;
+    if let Some(found) = txn.view_assembled(key)? {
+        if found.is_typed {
+            return Err(wrong_type(type_name(&found.value, true)).into());
+        }
+        let detail = "the value is not a decimal integer of 64 bits, so it cannot be incremented";
+        old = integer(&found.value).ok_or_else(|| Error::invalid(detail))?;
+        expiry = found.expiry;
+    }
+    let overflow = || Error::invalid(format!("the sum of {old} and {by} does not fit in 64 bits"));
+    let new = old.checked_add(by).ok_or_else(overflow)?;
+    txn.put(key, new.to_string().as_bytes(), expiry)?;
+    txn.event(notify::STRING, "incrby", key);
+    Ok(())
+}
+
+fn set_expiry(txn: &mut Transaction, key: &[u8], expiry: Option<Expiry>) -> CommandResult {
+    let Some(found) = txn.fetch_metadata(key)? else {
+        return Err(Condition::failure(None).into());
+    };
+    match expiry {
+        Some(_) if has_passed(txn, expiry) => {
+            txn.delete_found(key, &found)?;
+            txn.event(notify::GENERIC, "del", key);
+        }
+        Some(expiry) => {
+            txn.set_or_renew_expiry(key, &found, expiry)?;
+            txn.event(notify::GENERIC, "expire", key);
+        }
+        None => {
+            txn.set_expiry(key, None)?;
+            if found.expiry.is_some() {
+                txn.event(notify::GENERIC, "persist", key);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn get(txn: &mut Transaction, key: &[u8], index: u32) -> Result<Option<Found>, CommandError> {
+    txn.ns.need(Right::Read, key)?;
+    txn.require_version(key)?;
+    let Some(entry) = txn.view_assembled(key)? else {
+        return Ok(None);
+    };
+    txn.record_read(Some(&entry));
+    let is_document = is_document(&entry.value, entry.is_typed);
+    let value = if is_document {
+        Document::view(txn, key)?
+            .map(Document::into_text)
+            .unwrap_or_default()
+    } else if entry.is_typed {
+        return Err(wrong_type(type_name(&entry.value, true)).into());
+    } else {
+        entry.value.into_vec()
+    };
+    Ok(Some(Found {
+        index,
+        value: Bytes::from(value),
+        is_document,
+        version: entry.version,
+        expires_at_ms: entry.expiry.map(|expiry| expiry.at_ms),
+    }))
+}
+
+/// Counts the values that a batch returns against the limit on a reply, and against the memory budget.
+fn charge_results(txn: &Transaction, bytes: usize) -> CommandResult {
+    check_reply_bytes(txn.store().limits(), bytes as u64)?;
+    if bytes > COUNTED_REPLY_BYTES {
+        txn.memory().raise(Usage::Replies, bytes)?;
+    }
+    Ok(())
+}

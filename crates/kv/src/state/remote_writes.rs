@@ -1,0 +1,26 @@
+//! The brake for writes whose commands have run in another shard.
+
+use std::time::Duration;
+
+use crate::state::Kv;
+use crate::storage::{pointers, ttl_index};
+
+/// Their transaction holds locks in other shards meanwhile.
+const TIME_TO_SPARE: Duration = Duration::from_millis(500);
+
+impl Kv {
+    /// Counts the rows for the reclaimer's queues among the subkeys that a write puts, and waits for their debt.
+    pub async fn wait_for_reclaimer(&self, subkeys: &[&[u8]]) {
+        let mut has_queued = false;
+        for subkey in subkeys {
+            if subkey.starts_with(&pointers::BY_DEADLINE) || subkey.starts_with(&ttl_index::PREFIX)
+            {
+                self.backlog.record_queued();
+                has_queued = true;
+            }
+        }
+        if has_queued && self.backlog.has_debt() {
+            Box::pin(self.backlog.wait(Some(TIME_TO_SPARE))).await;
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! The time and the random numbers of one command or transaction.
+//!
+//! Time stands still from the first look at it. New deadlines count from this time, and fields of hashes expire by it.
+//! Keys expire by the [horizon](firn_store::backend::expiry), which stands still for the whole attempt.
+
+use std::sync::atomic::Ordering;
+
+use firn_io::rng::split_mix;
+
+use super::Transaction;
+use super::instant::{Instant, UNREAD};
+
+impl Transaction {
+    /// The time of the running command or transaction, in Unix milliseconds.
+    #[inline]
+    pub fn time_ms(&self) -> u64 {
+        let time_ms = &self.instant.time_ms;
+        if time_ms.load(Ordering::Relaxed) == UNREAD {
+            time_ms.store(self.kv.store.time_ms(), Ordering::Relaxed);
+        }
+        time_ms.load(Ordering::Relaxed)
+    }
+
+    /// The same in microseconds, which no other transaction on this node has. A script or a transaction calls this
+    /// first, so that the two agree.
+    pub fn unique_time_micros(&mut self) -> u64 {
+        let instant = &mut self.instant;
+        let read = || self.kv.unique_time_micros();
+        let micros = *instant.unique_micros.get_or_insert_with(read);
+        if *instant.time_ms.get_mut() == UNREAD {
+            *instant.time_ms.get_mut() = micros / 1_000;
+        }
+        micros
+    }
+
+    /// Sets that time, for reading a snapshot that was taken earlier.
+    pub(crate) fn set_time_ms(&mut self, time_ms: u64) {
+        *self.instant.time_ms.get_mut() = time_ms;
+    }
+
+    /// The next random number.
+    pub fn random(&mut self) -> u64 {
+        let Instant { seed, stream, .. } = &mut self.instant;
+        let seed = *seed.get_or_insert_with(|| self.kv.store.random());
+        split_mix(stream.get_or_insert(seed))
+    }
+}

@@ -1,0 +1,48 @@
+//! Counts unsent replies against the memory budget.
+
+use firn_store::budget::{COUNTED_REPLY_BYTES, UNCOUNTED_BUFFER_BYTES, Usage};
+
+use crate::context::Context;
+use crate::error::CommandResult;
+
+impl Context {
+    /// Counts a large reply that is complete, until [`Context::release_replies`]. A value that is larger than the whole
+    /// budget, which may have been lowered, can still be read when little else is in flight.
+    #[cold]
+    pub(crate) fn charge_finished_reply(&self) -> CommandResult {
+        let limit = usize::try_from(self.store().limits().inflight_bytes).unwrap_or(usize::MAX);
+        Ok(self
+            .memory()
+            .raise(Usage::Replies, self.out.unsent_len().min(limit))?)
+    }
+
+    /// Charges unsent replies to the budget. Returns `false` if they do not fit; their commands can no longer be
+    /// failed.
+    #[inline]
+    pub fn hold_replies(&self) -> bool {
+        self.out.unsent_len() <= COUNTED_REPLY_BYTES || self.charge_finished_reply().is_ok()
+    }
+
+    /// Charges the unsent replies, and returns whether those of further commands may be added. Pipelines leave half of
+    /// the budget to replies that cannot be sent in parts, so slow readers get no error and cause none.
+    #[inline]
+    pub fn may_buffer_replies(&self) -> bool {
+        self.out.unsent_len() <= UNCOUNTED_BUFFER_BYTES / 2
+            || (self.hold_replies() && self.store().budget().fits_in_half(0))
+    }
+
+    /// Releases the memory of replies that were sent.
+    #[inline]
+    pub fn release_replies(&self) {
+        self.meter.release(Usage::Replies);
+    }
+
+    /// Counts the buffered replies against the budget. Call it in loops that write values of any size.
+    #[inline]
+    pub fn charge_replies(&self) -> CommandResult {
+        match self.out.unsent_len() {
+            ..=COUNTED_REPLY_BYTES => Ok(()),
+            bytes => Ok(self.memory().raise(Usage::Replies, bytes)?),
+        }
+    }
+}
