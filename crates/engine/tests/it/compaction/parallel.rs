@@ -1,11 +1,14 @@
 //! Compactions on several threads: concurrent ones, and large ones that are split by key range.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use firn_engine::{Db, Namespace, Options, ScanOptions, Snapshot, WriteBatch, WriteOptions};
+use firn_engine::{
+    Db, Event, EventListener, Namespace, Options, ScanOptions, Snapshot, WriteBatch, WriteOptions,
+};
 use firn_io::Env;
 use firn_io::fs::Fs;
 use firn_io::fs::fault::{Fault, FaultFs, OpInfo, OpKind, Rule, Verdict};
@@ -143,14 +146,30 @@ impl Meeting {
     }
 }
 
-/// Lets no thread that is not a flush thread create an SSTable before `count` of them do.
-fn require_threads(faults: &FaultFs, count: usize) {
+thread_local! {
+    static IS_FLUSHING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Marks a thread while it flushes. Its name does not tell, because other threads help while no flush thread is idle.
+#[derive(Debug)]
+struct FlushMarker;
+
+impl EventListener for FlushMarker {
+    fn on_event(&self, event: &Event) {
+        match event {
+            Event::FlushBegin { .. } => IS_FLUSHING.set(true),
+            Event::FlushEnd { .. } => IS_FLUSHING.set(false),
+            _ => {}
+        }
+    }
+}
+
+/// Lets no compaction create an SSTable before `count` threads do.
+fn require_threads(db: &Db, faults: &FaultFs, count: usize) {
+    db.set_listener(Arc::new(FlushMarker));
     let meeting = Meeting::default();
     faults.set_hook(Box::new(move |_, op| {
-        let is_flush = std::thread::current()
-            .name()
-            .is_some_and(|name| name.starts_with("firn-flush"));
-        if creates_table(op) && !is_flush {
+        if creates_table(op) && !IS_FLUSHING.get() {
             return meeting.wait_for(count);
         }
         Verdict::Proceed
@@ -161,7 +180,7 @@ fn require_threads(faults: &FaultFs, count: usize) {
 fn the_parts_of_a_compaction_run_at_once() {
     let (db, faults, _) = threaded(manual());
     let (model, _snapshot) = fill(&db, 1);
-    require_threads(&faults, 3);
+    require_threads(&db, &faults, 3);
     compact(&db).unwrap();
     check(&db, &model);
 }
@@ -175,7 +194,7 @@ fn all_threads_but_one_compact_at_once() {
     };
     let (db, faults, _) = threaded(options);
     let namespaces = ["a", "b", "c"].map(|name| db.create_namespace(name).unwrap());
-    require_threads(&faults, 3);
+    require_threads(&db, &faults, 3);
     let mut rng = Rng::new(1);
     for _ in 0..3 {
         for namespace in &namespaces {
