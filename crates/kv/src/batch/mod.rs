@@ -3,11 +3,13 @@
 //! A *plain* batch has only conditions on keys and blind writes, and the service writes it as it is. Any other is a
 //! job of the executor (`run`), which gives it latches, validated scans, indexes and shards.
 
+mod events;
 pub mod run;
 
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::{Condition as EngineCondition, DEFAULT_NAMESPACE, SeqNo};
+use firn_io::codec::put_varint_u64;
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::{wire_enum, wire_struct};
 use firn_store::error::{Error, Result};
@@ -15,6 +17,7 @@ use firn_store::expiry::Expiry;
 use firn_store::fingerprint::{EntryHash, Fingerprint};
 use firn_store::idempotency::RequestHash;
 use firn_store::range::Range;
+use smallvec::SmallVec;
 
 use crate::event::notify;
 use crate::state::Kv;
@@ -162,6 +165,16 @@ impl Action {
         !matches!(self, Self::Get | Self::Check | Self::CheckRange { .. })
     }
 
+    /// Whether it must read stored data. The notifications `new` and `del` depend on whether the key existed.
+    fn reads(&self, notify_flags: u32) -> bool {
+        match self {
+            Self::Put { .. } => notify_flags & notify::NEW != 0,
+            Self::Delete => notify_flags & notify::GENERIC != 0,
+            Self::DeleteRange { .. } | Self::Check => false,
+            _ => true,
+        }
+    }
+
     /// Whether its reply has a value.
     pub fn returns_value(&self) -> bool {
         matches!(self, Self::Get | Self::Increment { .. })
@@ -281,10 +294,24 @@ impl Op {
 pub struct KvBatch {
     /// The namespace of the operations that name none.
     pub namespace: String,
-    /// The operations, in order.
-    pub ops: Vec<Op>,
+    /// The operations, in order. A single one needs no allocation.
+    pub ops: SmallVec<[Op; 1]>,
 }
-wire_struct!(KvBatch { namespace, ops });
+
+impl Wire for KvBatch {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.namespace.put(out);
+        put_varint_u64(out, self.ops.len() as u64);
+        self.ops.iter().for_each(|op| op.put(out));
+    }
+
+    fn get(r: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            namespace: Wire::get(r)?,
+            ops: <Vec<Op> as Wire>::get(r)?.into(),
+        })
+    }
+}
 
 impl KvBatch {
     /// The name of an operation's namespace.
@@ -304,14 +331,10 @@ impl KvBatch {
         self.ops.iter().filter(|op| op.action.range().is_none())
     }
 
-    /// The operations that read their key in a job. Some notifications depend on whether the key existed.
+    /// The operations that read their key in a job.
     pub fn ops_that_read(&self, notify_flags: u32) -> impl Iterator<Item = &Op> {
-        self.key_ops().filter(move |op| match op.action {
-            _ if op.condition.is_some() => true,
-            Action::Put { .. } => notify_flags & notify::NEW != 0,
-            Action::Delete => notify_flags & notify::GENERIC != 0,
-            _ => true,
-        })
+        self.key_ops()
+            .filter(move |op| op.condition.is_some() || op.action.reads(notify_flags))
     }
 
     /// The first operation that changes data.
@@ -345,15 +368,9 @@ impl KvBatch {
         Ok(())
     }
 
-    /// Whether it writes, and needs no read to do so.
-    pub fn is_plain(&self) -> bool {
-        let is_plain = |op: &Op| {
-            matches!(
-                op.action,
-                Action::Put { .. } | Action::Delete | Action::DeleteRange { .. } | Action::Check
-            )
-        };
-        self.first_write().is_some() && self.ops.iter().all(is_plain)
+    /// Whether it writes, and needs no read to do so or for its notifications.
+    pub fn is_plain(&self, notify_flags: u32) -> bool {
+        self.first_write().is_some() && !self.ops.iter().any(|op| op.action.reads(notify_flags))
     }
 
     /// Whether it checks a range.
@@ -370,15 +387,10 @@ impl KvBatch {
 
     /// A hash that is the same for each repeat of the request, in any protocol and with any settings.
     pub fn hash(&self) -> RequestHash {
-        Self::hash_of(&self.namespace, &self.ops)
-    }
-
-    /// The [hash](Self::hash) of a batch with these members.
-    pub fn hash_of(namespace: &str, ops: &[Op]) -> RequestHash {
         let mut description = Vec::with_capacity(TYPICAL_DESCRIPTION_BYTES);
         description.extend_from_slice(b"batch");
-        for op in ops {
-            let namespace = op.namespace.as_deref().unwrap_or(namespace);
+        for op in &self.ops {
+            let namespace = self.namespace_of(op);
             (namespace.len() as u64).put(&mut description);
             description.extend_from_slice(namespace.as_bytes());
             op.key.put(&mut description);
@@ -425,7 +437,7 @@ mod tests {
         };
         KvBatch {
             namespace: "n".into(),
-            ops: vec![op],
+            ops: [op].into(),
         }
     }
 

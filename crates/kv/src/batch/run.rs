@@ -1,14 +1,13 @@
 //! Runs a batch as one step of a job: first all conditions, then the actions in order.
 //!
-//! A step writes each key once. So all operations on a key report the version of its last value.
+//! Each operation's writes enter the engine's batch before the next one runs. So it has the same writes, in the same
+//! order, as if it were plain, and watches cannot tell the routes apart.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::SeqNo;
-use firn_engine::batch::BatchReader;
-use firn_engine::key::Kind;
 use firn_json::Text;
 use firn_store::access::Right;
 use firn_store::budget::{COUNTED_REPLY_BYTES, Usage};
@@ -18,6 +17,7 @@ use firn_store::fingerprint::EntryHash;
 use firn_store::limits::check_reply_bytes;
 use firn_store::range::Range;
 
+use crate::batch::events::events_of_put;
 use crate::batch::{Action, Condition, Found, KvBatch, Op};
 use crate::error::{CommandError, CommandResult};
 use crate::event::notify;
@@ -37,29 +37,59 @@ pub trait Host {
 
     /// Refuses a caller whose command rules forbid it to write JSON documents.
     fn require_document_writes(&self) -> CommandResult;
+
+    /// Tells the secondary indexes of the writes that are not in the engine's batch yet.
+    fn index_writes(&mut self) -> CommandResult;
+}
+
+/// What a batch has done, if its attempt commits.
+#[derive(Debug, Default)]
+pub struct Applied {
+    /// What its gets and increments have found.
+    pub found: Vec<Found>,
+    /// For each operation, the position in the engine's batch of the write that it has made or read.
+    pub write_indexes: Vec<Option<usize>>,
 }
 
 /// One pass over an operation, which has this index.
 type Pass<'a> = &'a mut dyn FnMut(&mut dyn Host, &Op, u32) -> CommandResult;
 
 impl KvBatch {
-    /// Applies the operations, and returns what its gets and increments have found.
-    pub fn run(&self, host: &mut dyn Host) -> Result<Vec<Found>, CommandError> {
-        let mut results = Vec::new();
-        let mut result_bytes = 0;
+    /// Applies the operations.
+    pub fn run(&self, host: &mut dyn Host) -> Result<Applied, CommandError> {
         self.for_each(host, &mut |host, op, _| check(host.txn(), op))?;
+        let mut applied = Applied::default();
+        let mut found_bytes = 0;
+        let mut last_writes = HashMap::new();
         self.for_each(host, &mut |host, op, index| {
-            apply(host, op)?;
+            let place = (host.txn().ns.id(), op.key.clone());
+            let mut write_index = None;
+            if op.action.writes() {
+                apply(host, op)?;
+                host.index_writes()?;
+                host.txn().emit_writes()?;
+                // A key is written after its subkeys and index entries.
+                write_index = host.txn().batch.len().checked_sub(1);
+                if op.action.range().is_none() {
+                    last_writes.insert(place, write_index);
+                }
+            } else if op.action.returns_value() {
+                match last_writes.get(&place) {
+                    Some(last) => write_index = *last,
+                    None => host.txn().require_version(&op.key)?,
+                }
+            }
+            applied.write_indexes.push(write_index);
             if op.action.returns_value()
                 && let Some(found) = get(host.txn(), &op.key, index)?
             {
-                result_bytes += found.value.len();
-                charge_results(host.txn(), result_bytes)?;
-                results.push(found);
+                found_bytes += found.value.len();
+                charge_results(host.txn(), found_bytes)?;
+                applied.found.push(found);
             }
             Ok(())
         })?;
-        Ok(results)
+        Ok(applied)
     }
 
     /// Runs a pass over each operation, in its namespace.
@@ -88,40 +118,6 @@ impl KvBatch {
         host.txn().db = db;
         host.txn().notify_flags = notify_flags;
         done
-    }
-
-    /// For each operation, the index of the write in the attempt's batch that has given its key a new version. The
-    /// step's writes begin at the index `first`.
-    pub fn write_indexes(&self, txn: &mut Transaction, first: usize) -> Vec<Option<usize>> {
-        let db = txn.store().engine().clone();
-        let mut of_keys = HashMap::new();
-        let mut of_ranges = HashMap::new();
-        let reader = txn.batch.reader();
-        let written = reader
-            .into_iter()
-            .flat_map(BatchReader::operations)
-            .flatten();
-        for (index, write) in written.enumerate().skip(first) {
-            if write.kind == Kind::RangeDelete {
-                of_ranges.insert((write.namespace, write.key), index);
-            } else {
-                of_keys.insert((write.namespace, write.key), index);
-            }
-        }
-        let index_of = |op: &Op| {
-            let namespace = db.namespace(self.namespace_of(op)).ok()?.id();
-            let index = match op.action {
-                Action::Check | Action::CheckRange { .. } => return None,
-                Action::DeleteRange { .. } => of_ranges.get(&(namespace, op.first_key())).copied(),
-                _ => of_keys.get(&(namespace, op.first_key())).copied(),
-            };
-            // A later range delete has replaced the write. Those come first in the batch.
-            if index.is_none() && op.action.writes() {
-                return Some(first);
-            }
-            index
-        };
-        self.ops.iter().map(index_of).collect()
     }
 }
 
@@ -168,7 +164,6 @@ fn apply(host: &mut dyn Host, op: &Op) -> CommandResult {
     let txn = host.txn();
     let key = &op.key[..];
     match &op.action {
-        Action::Put { expiry, .. } if has_passed(txn, *expiry) => delete(txn, key),
         Action::Put { value, expiry } => put(txn, key, value, *expiry),
         Action::PutDocument {
             value,
@@ -181,7 +176,7 @@ fn apply(host: &mut dyn Host, op: &Op) -> CommandResult {
             host.require_document_writes()?;
             let txn = host.txn();
             put_document(txn, key, value, *expiry)?;
-            if has_passed(txn, *expiry) {
+            if txn.has_passed(*expiry) {
                 return delete(txn, key);
             }
             Ok(())
@@ -197,16 +192,10 @@ fn apply(host: &mut dyn Host, op: &Op) -> CommandResult {
     }
 }
 
-/// Whether an expiry names a time that has passed.
-fn has_passed(txn: &mut Transaction, expiry: Option<Expiry>) -> bool {
-    expiry.is_some_and(|expiry| expiry.ttl_ms.is_none() && expiry.at_ms <= txn.time_ms())
-}
-
-fn put(txn: &mut Transaction, key: &[u8], value: &[u8], expiry: Option<Expiry>) -> CommandResult {
-    txn.put(key, value, expiry)?;
-    txn.event(notify::STRING, "set", key);
-    if expiry.is_some() {
-        txn.event(notify::GENERIC, "expire", key);
+fn put(txn: &mut Transaction, key: &[u8], value: &Bytes, expiry: Option<Expiry>) -> CommandResult {
+    txn.put_shared(key, value, expiry)?;
+    for (class, name) in events_of_put(expiry) {
+        txn.event(class, name, key);
     }
     Ok(())
 }
@@ -261,7 +250,7 @@ fn set_expiry(txn: &mut Transaction, key: &[u8], expiry: Option<Expiry>) -> Comm
         return Err(Condition::failure(None).into());
     };
     match expiry {
-        Some(_) if has_passed(txn, expiry) => {
+        Some(_) if txn.has_passed(expiry) => {
             txn.delete_found(key, &found)?;
             txn.event(notify::GENERIC, "del", key);
         }
@@ -281,7 +270,6 @@ fn set_expiry(txn: &mut Transaction, key: &[u8], expiry: Option<Expiry>) -> Comm
 
 fn get(txn: &mut Transaction, key: &[u8], index: u32) -> Result<Option<Found>, CommandError> {
     txn.ns.need(Right::Read, key)?;
-    txn.require_version(key)?;
     let Some(entry) = txn.view_assembled(key)? else {
         return Ok(None);
     };

@@ -115,6 +115,45 @@ impl Transaction {
         self.put_as(key, value, expiry, ValueKind::Plain)
     }
 
+    /// Like [`Transaction::put`], but the write goes to the batch at once, and its value is not copied before. The
+    /// step must have no other writes that are not in the batch.
+    pub(crate) fn put_shared(
+        &mut self,
+        key: &[u8],
+        value: &bytes::Bytes,
+        expiry: Option<Expiry>,
+    ) -> CommandResult {
+        self.check_size(key, value.len())?;
+        self.spend(cost::bytes(value.len()))?;
+        if self.notify_flags & notify::NEW != 0 {
+            self.record_new(key)?;
+        }
+        self.fence.check_key(&self.ns, key, Right::Write)?;
+        let has_expired = self.has_passed(expiry);
+        let writes = self
+            .write_set
+            .as_mut()
+            .ok_or(CommandError::NeedsTransaction)?;
+        writes.put_shared(&mut self.batch, &self.ns, key, value, expiry)?;
+        if has_expired {
+            writes.hide(&self.ns, key);
+        }
+        Ok(())
+    }
+
+    /// Moves the writes of the running step to the batch, so that its later ones cannot replace or overtake them.
+    pub(crate) fn emit_writes(&mut self) -> CommandResult {
+        let writes = self
+            .write_set
+            .as_mut()
+            .ok_or(CommandError::NeedsTransaction)?;
+        // They still count against the limit of the step.
+        let step_bytes = writes.bytes;
+        writes.emit(&mut self.batch)?;
+        writes.bytes = step_bytes;
+        Ok(())
+    }
+
     /// Writes a string or a collection.
     pub(crate) fn put_as(
         &mut self,

@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use firn_io::rng::split_mix;
+use firn_store::expiry::Expiry;
 
 use super::Transaction;
 use super::instant::{Instant, UNREAD};
@@ -36,6 +37,11 @@ impl Transaction {
     /// Sets that time, for reading a snapshot that was taken earlier.
     pub(crate) fn set_time_ms(&mut self, time_ms: u64) {
         *self.instant.time_ms.get_mut() = time_ms;
+    }
+
+    /// Whether an expiry names a time that has passed.
+    pub(crate) fn has_passed(&self, expiry: Option<Expiry>) -> bool {
+        expiry.is_some_and(|expiry| expiry.ttl_ms.is_none() && expiry.at_ms <= self.time_ms())
     }
 
     /// The next random number.

@@ -2,15 +2,19 @@
 
 use firn_kv::Transaction;
 use firn_kv::batch::KvBatch;
-use firn_kv::batch::run::Host;
+use firn_kv::batch::run::{Applied, Host};
 use firn_replica::wire::Wire;
 
 use crate::context::Context;
-use crate::error::CommandResult;
+use crate::error::{CommandError, CommandResult};
 
 impl Host for Context {
     fn txn(&mut self) -> &mut Transaction {
         &mut self.txn
+    }
+
+    fn index_writes(&mut self) -> CommandResult {
+        self.update_indexes()
     }
 
     fn require_document_writes(&self) -> CommandResult {
@@ -21,13 +25,20 @@ impl Host for Context {
 }
 
 impl Context {
-    /// Runs a batch. Its results become the reply, in the form in which they are stored and sent between nodes.
-    pub(super) fn run_batch(&mut self, batch: &KvBatch) -> CommandResult {
+    /// Runs a batch, and returns its [write indexes](Applied::write_indexes). What it has found becomes the reply, in
+    /// the form in which that is stored and sent between nodes.
+    pub(super) fn run_batch(
+        &mut self,
+        batch: &KvBatch,
+    ) -> Result<Vec<Option<usize>>, CommandError> {
+        let mut applied = Applied::default();
         self.run_without_command(&mut |context| {
-            for found in batch.run(context)? {
+            applied = batch.run(context)?;
+            for found in applied.found.drain(..) {
                 found.put(&mut context.out.bytes);
             }
             context.charge_replies()
-        })
+        })?;
+        Ok(applied.write_indexes)
     }
 }

@@ -157,7 +157,7 @@ impl CommandJob {
             // The front end must check the command again if users have changed, or the store has become full.
             let adds_data = || {
                 self.request
-                    .commands
+                    .commands()
                     .get(0)
                     .0
                     .is_some_and(|command| command.is("denyoom"))
@@ -230,7 +230,7 @@ impl CommandJob {
 
     /// Prepares the CPU caches for the next commands of a pipeline.
     fn warm_up(&self) {
-        let commands = &self.request.commands;
+        let commands = self.request.commands();
         let next = self.run.next..commands.len().min(self.run.next + multi_get::MAX_KEYS);
         if next.len() >= multi_get::MIN_KEYS {
             let first_key = |at| {
@@ -262,7 +262,7 @@ impl CommandJob {
     /// The step of a job that is too much work for an event loop. Its reads may need the disk as well.
     #[cold]
     fn move_to_pool(&self) -> JobStep {
-        if self.request.batch.is_some() {
+        if self.request.batch().is_some() {
             return JobStep::NeedsDisk;
         }
         let Some(ns) = self.first_namespace() else {
@@ -270,7 +270,7 @@ impl CommandJob {
         };
         let redis = self.context.redis();
         let is_cold = |key| try_read(|| redis.store.read_metadata(&ns, key)).is_none();
-        let sample = self.request.commands.keys().step_by(PROBE_INTERVAL);
+        let sample = self.request.commands().keys().step_by(PROBE_INTERVAL);
         if sample.take(read_ahead::MAX_COMMANDS).any(is_cold) {
             JobStep::NeedsDisk
         } else {
@@ -308,25 +308,28 @@ impl CommandJob {
                 Ok(())
             }
         };
-        if let Some(batch) = &request.batch {
+        if let Some(batch) = request.batch() {
+            let mut write_indexes = Vec::new();
             context.run_step(|context| {
-                let done = context.run_batch(batch);
+                let done = context
+                    .run_batch(batch)
+                    .map(|indexes| write_indexes = indexes);
                 check(context, done)
             })?;
-            self.run.reported = batch.write_indexes(context, self.run.writes.start);
+            self.run.reported = write_indexes;
             return Ok(());
         }
         let start = self.run.next;
-        let (command, args) = request.commands.get(start);
+        let (command, args) = request.commands().get(start);
         let (Some(command), Form::Single | Form::Pipeline) = (command, request.form) else {
             let end = match request.form {
                 // The last marker gets its reply in `record`.
-                Form::Pipeline => request.commands.step_end(start) - 1,
-                Form::Transaction => request.commands.len(),
+                Form::Pipeline => request.commands().step_end(start) - 1,
+                Form::Transaction => request.commands().len(),
                 Form::Single => return Ok(()),
             };
             let done = context.run_step(|context| {
-                let done = request.commands.run_atomically(start..end, context, ends);
+                let done = request.commands().run_atomically(start..end, context, ends);
                 check(context, done)
             });
             return done.inspect_err(|_| ends.truncate(start));
@@ -346,7 +349,7 @@ impl CommandJob {
 
     /// Whether the next step of a pipeline only reads, so that it may be repeated.
     fn is_read_next(&self) -> bool {
-        let commands = &self.request.commands;
+        let commands = self.request.commands();
         let is_read = |at| {
             commands
                 .get(at)
@@ -358,7 +361,7 @@ impl CommandJob {
     }
 
     fn is_unbounded_read_next(&self) -> bool {
-        let (command, _) = self.request.commands.get(self.run.next);
+        let (command, _) = self.request.commands().get(self.run.next);
         command.is_some_and(|command| command.is_unbounded_read())
     }
 
@@ -369,7 +372,7 @@ impl CommandJob {
         let now = context.store().clock().monotonic();
         let took = now.saturating_sub(std::mem::replace(&mut run.clock, now));
         let start = run.next;
-        run.next = self.request.commands.step_end(start);
+        run.next = self.request.commands().step_end(start);
         let last = run.next - 1;
         if last > start {
             run.durations.resize(last, Duration::ZERO);
@@ -394,7 +397,7 @@ impl CommandJob {
         // A version is appended to the replies after the commit, so its command must be the last.
         let must_end =
             context.replies_with_version() || context.out.bytes.len() >= MAX_PIPELINE_REPLY_BYTES;
-        if run.next < self.request.commands.len() && !must_end && !self.is_too_slow {
+        if run.next < self.request.commands().len() && !must_end && !self.is_too_slow {
             JobStep::More
         } else {
             JobStep::Done
@@ -475,7 +478,7 @@ impl CommandJob {
     fn add_versions(&self, response: &mut CommandResponse, versions: &Versions) {
         let reported = self.run.reported.iter();
         let mut reported = reported.map(|index| versions.of((*index)? as u64));
-        if self.request.batch.is_some() {
+        if self.request.batch().is_some() {
             response.versions = reported.collect();
         } else if let Some(version) = reported.next() {
             response.append_version(version.unwrap_or(0));
@@ -497,7 +500,7 @@ impl CommandJob {
         let answer = self.take_answer();
         let missing = if self.run.reported.is_empty() {
             Missing::Nothing
-        } else if self.request.batch.is_some() {
+        } else if self.request.batch().is_some() {
             Missing::Versions(WrittenVersions::before(txn.batch.len(), &self.run.reported))
         } else {
             Missing::LastReply
@@ -661,7 +664,7 @@ impl Job for CommandJob {
             let clock = redis.store.clock().monotonic();
             let at = txn.batch.len();
             let steps = if self.request.form == Form::Pipeline {
-                self.request.commands.len()
+                self.request.commands().len()
             } else {
                 1
             };
@@ -727,7 +730,7 @@ impl Job for CommandJob {
             if let Some(row) = &self.result_row {
                 plan.add(&row.rows.namespace, Depth::Value, row.slot.row_key.clone());
             }
-            if let Some(batch) = &request.batch {
+            if let Some(batch) = request.batch() {
                 for op in batch.ops_that_read(request.notify_flags) {
                     let backend = &self.context.store().backend;
                     if let Ok(namespace) = backend.namespace(batch.namespace_of(op)) {
@@ -742,9 +745,9 @@ impl Job for CommandJob {
         // An attempt may end before a pipeline does.
         let count = match request.form {
             Form::Pipeline => read_ahead::MAX_COMMANDS,
-            Form::Single | Form::Transaction => request.commands.len(),
+            Form::Single | Form::Transaction => request.commands().len(),
         };
-        let commands = request.commands.commands().take(count);
+        let commands = request.commands().commands().take(count);
         let commands = commands.filter_map(|(command, args)| Some((command?, args)));
         read_ahead::plan(self.context.redis(), &ns, commands, stage, plan);
     }

@@ -61,7 +61,7 @@ async fn withdraw_after(wait: Option<Duration>, is_claimed: &AtomicBool) {
 /// Whether a request writes, and is not the reclaimer's own.
 #[cold]
 fn waits_for_reclaimer(request: &CommandRequest) -> bool {
-    let first = request.commands.commands().next();
+    let first = request.commands().commands().next();
     request.writes() && first.is_none_or(|(_, args)| args.iter().next() != Some(PURGE))
 }
 

@@ -63,7 +63,7 @@ impl ResultRow {
             response = answer?.ok_or_else(damaged)?;
         }
         let versions = stored.versions.resolve(row.version);
-        if request.batch.is_some() {
+        if request.batch().is_some() {
             response.versions = versions;
         } else if let [version] = versions[..] {
             response.append_version(version.unwrap_or(0));
@@ -105,10 +105,13 @@ impl CommandRequest {
     /// # Errors
     /// As [`Redis::require_room`].
     pub fn require_room(&self, redis: &Redis) -> Result<()> {
-        if let Some(batch) = &self.batch {
+        if let Some(batch) = self.batch() {
             return batch.require_room(&redis.kv);
         }
-        let mut commands = self.commands.commands().filter_map(|(command, _)| command);
+        let mut commands = self
+            .commands()
+            .commands()
+            .filter_map(|(command, _)| command);
         // An import asks for room itself, so that a follower does not fall behind its source.
         if commands.any(|command| command.is("denyoom") && command.name != "firn.import") {
             redis.kv.require_room()?;

@@ -11,7 +11,7 @@ use crate::table::COMMANDS;
 /// The position of the first command that drops an index, and need not be atomic.
 #[inline]
 pub fn position_of_drop(request: &CommandRequest) -> Option<usize> {
-    let commands = &request.commands;
+    let commands = request.commands();
     let mut at = 0;
     while at < commands.len() {
         let command = COMMANDS.rows.get(usize::from(commands.row(at)));
@@ -44,7 +44,7 @@ pub fn next_step(request: &CommandRequest, reply: &[u8]) -> Option<CommandList> 
         [b'$', bulk @ .., b'\r', b'\n'] => bulk.splitn(2, |byte| *byte == b'\n').nth(1)?,
         _ => return None,
     };
-    let (row, args) = request.commands.rows().next()?;
+    let (row, args) = request.commands().rows().next()?;
     let words: ArgBuffer = [args.get(0), args.get(1), STEP, cursor].iter().collect();
     let mut commands = CommandList::default();
     commands.push(row, words.args());

@@ -31,12 +31,21 @@ pub enum Form {
     Pipeline,
 }
 
-/// Commands to execute, with the client state that they depend on.
+/// What a request runs.
+#[derive(Clone, Debug)]
+pub enum Payload {
+    /// Redis commands.
+    Commands(CommandList),
+    /// A batch of the key/value API. Its form is [`Form::Single`].
+    Batch(Arc<KvBatch>),
+}
+
+/// Commands or a batch to execute, with the client state that they depend on.
 #[derive(Clone, Debug)]
 pub struct CommandRequest {
-    /// The commands.
-    pub commands: CommandList,
-    /// How they belong together.
+    /// What runs.
+    pub payload: Payload,
+    /// How its commands belong together.
     pub form: Form,
     /// Keys that must be unchanged for a transaction to run.
     pub watched: Vec<Watched>,
@@ -60,8 +69,6 @@ pub struct CommandRequest {
     pub blocking: Option<Blocking>,
     /// Whether a pipeline goes to one shard after the other, instead of to several at once.
     pub is_shard_by_shard: bool,
-    /// A batch of the key/value API, which takes the place of a single command.
-    pub batch: Option<Arc<KvBatch>>,
     /// Set if a request of one step has an idempotency key.
     pub result_slot: Option<Arc<ResultSlot>>,
 }
@@ -74,7 +81,7 @@ impl CommandRequest {
                 1 => Form::Single,
                 _ => Form::Transaction,
             },
-            commands,
+            payload: Payload::Commands(commands),
             watched: Vec::new(),
             db: 0,
             namespace: None,
@@ -86,7 +93,6 @@ impl CommandRequest {
             is_fresh: false,
             blocking: None,
             is_shard_by_shard: false,
-            batch: None,
             result_slot: None,
         }
     }
@@ -95,40 +101,59 @@ impl CommandRequest {
     pub fn of_batch(batch: Arc<KvBatch>) -> Self {
         Self {
             form: Form::Single,
-            batch: Some(batch),
+            payload: Payload::Batch(batch),
             ..Self::of(CommandList::default())
+        }
+    }
+
+    /// Its commands. A batch has none.
+    #[inline]
+    pub fn commands(&self) -> &CommandList {
+        static NONE: CommandList = CommandList::EMPTY;
+        match &self.payload {
+            Payload::Commands(commands) => commands,
+            Payload::Batch(_) => &NONE,
+        }
+    }
+
+    /// Its batch, if it is one.
+    #[inline]
+    pub fn batch(&self) -> Option<&KvBatch> {
+        match &self.payload {
+            Payload::Commands(_) => None,
+            Payload::Batch(batch) => Some(batch),
         }
     }
 
     /// The keys that the request declares, in any namespace.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        let ops = self.batch.iter().flat_map(|batch| batch.key_ops());
-        self.commands.keys().chain(ops.map(|op| &op.key[..]))
+        let ops = self.batch().into_iter().flat_map(|batch| batch.key_ops());
+        self.commands().keys().chain(ops.map(|op| &op.key[..]))
     }
 
     /// Whether the request may write.
     #[inline]
     pub fn writes(&self) -> bool {
-        match &self.batch {
-            Some(batch) => batch.first_write().is_some(),
-            None => self.commands.writes(),
+        match &self.payload {
+            Payload::Batch(batch) => batch.first_write().is_some(),
+            Payload::Commands(commands) => commands.writes(),
         }
     }
 
     /// The size of its arguments, in bytes.
     #[inline]
     pub fn size(&self) -> usize {
-        match &self.batch {
-            Some(batch) => batch.bytes(),
-            None => self.commands.size(),
+        match &self.payload {
+            Payload::Batch(batch) => batch.bytes(),
+            Payload::Commands(commands) => commands.size(),
         }
     }
 
     /// Whether the state must be up to date before the request runs, because it uses keys that it does not name.
     pub(crate) fn scans(&self) -> bool {
-        match &self.batch {
-            Some(batch) => batch.scans(),
-            None => self.commands.scans(),
+        match &self.payload {
+            Payload::Batch(batch) => batch.scans(),
+            Payload::Commands(commands) => commands.scans(),
         }
     }
 
@@ -140,16 +165,15 @@ impl CommandRequest {
 
     /// Whether nodes before format version 9 cannot decode the request.
     pub fn is_extended(&self) -> bool {
-        self.batch.is_some() || self.result_slot.is_some()
+        self.batch().is_some() || self.result_slot.is_some()
     }
 
     /// A request with the same client state and other commands.
     pub fn with_commands(&self, commands: CommandList) -> Self {
         Self {
-            commands,
+            payload: Payload::Commands(commands),
             watched: self.watched.clone(),
             namespace: self.namespace.clone(),
-            batch: None,
             result_slot: self.result_slot.clone(),
             ..*self
         }
@@ -158,8 +182,8 @@ impl CommandRequest {
     /// The number of commands that are atomic with the first.
     pub fn first_step_len(&self) -> usize {
         match self.form {
-            Form::Pipeline => self.commands.step_end(0),
-            Form::Single | Form::Transaction => self.commands.len(),
+            Form::Pipeline => self.commands().step_end(0),
+            Form::Single | Form::Transaction => self.commands().len(),
         }
     }
 
@@ -263,7 +287,7 @@ impl CommandResponse {
     /// Whether the response has the replies that `request` expects.
     pub fn is_for(&self, request: &CommandRequest) -> bool {
         let ends = &self.ends;
-        let commands = request.commands.len();
+        let commands = request.commands().len();
         let replies = match request.form {
             Form::Transaction if !self.is_aborted => commands..=commands,
             Form::Pipeline => 1..=commands,

@@ -46,6 +46,12 @@ pub struct CommandList {
 }
 
 impl CommandList {
+    pub(super) const EMPTY: Self = Self {
+        bytes: Vec::new(),
+        spans: Vec::new(),
+        commands: Vec::new(),
+    };
+
     /// Creates a list of one command.
     #[inline]
     pub fn of(row: u16, args: Args<'_>) -> Self {

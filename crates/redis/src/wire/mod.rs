@@ -25,7 +25,7 @@ use crate::pubsub::message::Message;
 use crate::reply::Proto;
 use crate::request::multi::{CommandList, is_marker, marker_row};
 use crate::request::{
-    AttemptResult, Blocked, Blocking, CommandRequest, CommandResponse, Delivery, Form,
+    AttemptResult, Blocked, Blocking, CommandRequest, CommandResponse, Delivery, Form, Payload,
 };
 use crate::syntax::args::ArgBuffer;
 use crate::table::COMMANDS;
@@ -189,8 +189,8 @@ pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Deliv
             );
         }
     }
-    put_varint_u64(&mut out, request.commands.len() as u64);
-    for (row, args) in request.commands.rows() {
+    put_varint_u64(&mut out, request.commands().len() as u64);
+    for (row, args) in request.commands().rows() {
         let is_sent = usize::from(row) < COMMANDS.rows.len() || is_marker(row);
         let args = args.to(if is_sent { usize::MAX } else { 0 });
         put_varint_u64(&mut out, args.len() as u64);
@@ -207,7 +207,7 @@ pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Deliv
     }
     // An earlier release refuses these bytes, so the request runs on its sender.
     if request.is_extended() {
-        put_optional(&mut out, request.batch.as_deref());
+        put_optional(&mut out, request.batch());
         put_optional(&mut out, request.result_slot.as_deref());
     }
     out
@@ -288,6 +288,7 @@ pub fn decode_request(
             _ => is_same = false,
         }
     }
+    let mut commands = CommandList::default();
     for _ in 0..r.varint_u64()? {
         let mut arg_buffer = ArgBuffer::default();
         for _ in 0..r.varint_u64()? {
@@ -299,8 +300,9 @@ pub fn decode_request(
         } else {
             COMMANDS.row_of(args).or_else(|| marker_row(args.get(0)))?
         };
-        request.commands.push(row, args);
+        commands.push(row, args);
     }
+    request.payload = Payload::Commands(commands);
     if flags & HAS_STREAM_DIGESTS != 0 {
         for at in 0..usize::try_from(watched_count).ok()? {
             let digest = r.varint_u64()?;
@@ -314,7 +316,9 @@ pub fn decode_request(
         delivery.id = Some(RequestId::decode(&mut r)?);
     }
     if !delivery.is_version_1 && !r.is_empty() {
-        request.batch = Option::get(&mut r)?.map(Arc::new);
+        if let Some(batch) = Option::get(&mut r)? {
+            request.payload = Payload::Batch(Arc::new(batch));
+        }
         request.result_slot = Option::get(&mut r)?.map(Arc::new);
     }
     r.is_empty()

@@ -58,7 +58,9 @@ async fn a_request_round_trips_in_both_versions() {
     );
     let mut sent = request_of(&[&["object", "encoding", "k"], &["set", "a b", "v"]]);
     // A placeholder for a command that the front end runs.
-    sent.commands.push(u16::MAX, ArgBuffer::default().args());
+    let mut commands = sent.commands().clone();
+    commands.push(u16::MAX, ArgBuffer::default().args());
+    sent.payload = Payload::Commands(commands);
     sent.watched.push(Watched {
         ns: redis.store.default_namespace(&caller),
         key: b"w".to_vec(),

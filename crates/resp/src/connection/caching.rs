@@ -102,7 +102,7 @@ pub(super) async fn after_blocking(
     response: &CommandResponse,
 ) -> io::Result<()> {
     session.caching.reads.registered.clear();
-    let own_keys = request.commands.rows().flat_map(|(row, args)| {
+    let own_keys = request.commands().rows().flat_map(|(row, args)| {
         let positions = session.table.rows[usize::from(row)].key_positions(args);
         positions.map(move |at| (request.db, args.get(at).to_vec()))
     });

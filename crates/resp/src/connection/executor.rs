@@ -115,7 +115,7 @@ async fn publish_and_reply(session: &mut Session, outcome: Outcome<'_>) {
 
 /// Whether a request may run slow scripts again and again, or queue for keys of other shards.
 fn may_take_long(service: &Service, request: &CommandRequest) -> bool {
-    service.store().is_sharded() || request.commands.scripts().next().is_some()
+    service.store().is_sharded() || request.commands().scripts().next().is_some()
 }
 
 /// Waits for such a request, and makes it give up if its client has left.

@@ -9,6 +9,7 @@ use firn_engine::SeqNo;
 use firn_service::Core;
 use firn_service::error::Error;
 use firn_service::redis::event::{Event, RedisEvent, notify};
+use firn_service::redis::request::Payload;
 use firn_service::redis::{CommandList, CommandRequest, CommandResponse, Form};
 use firn_service::store::ticket::Ticket;
 use firn_service::store::write::Receipt;
@@ -101,7 +102,9 @@ impl Session {
         sent: Arc<CommandRequest>,
         result: &'a mut CallResult,
     ) -> Option<Outcome<'a>> {
-        self.request.commands = Arc::unwrap_or_clone(sent).commands;
+        if let Payload::Commands(commands) = Arc::unwrap_or_clone(sent).payload {
+            self.request.commands = commands;
+        }
         match result {
             Ok(response) => {
                 self.accept(response);
@@ -254,7 +257,7 @@ impl Session {
         }
         if matches!(&outcome, Ok(response) if response.index.is_none())
             && self.service().store().is_sharded()
-            && request.commands.writes()
+            && request.commands().writes()
         {
             self.record_unindexed_write();
         }

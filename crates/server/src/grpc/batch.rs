@@ -36,7 +36,14 @@ pub(crate) async fn batch(
     }
     let namespace = kv::namespace(&request.namespace).to_owned();
     let done = service
-        .apply(KvBatch { namespace, ops }, durability, key?)
+        .apply(
+            KvBatch {
+                namespace,
+                ops: ops.into(),
+            },
+            durability,
+            key?,
+        )
         .await?;
     let results = done.results.into_iter().map(|result| Found {
         entry: result.map(|(key, found)| Entry {

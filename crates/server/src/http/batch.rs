@@ -32,7 +32,14 @@ pub(crate) async fn batch(
     let namespace = ns.to_owned();
     let done = frontend
         .service
-        .apply(KvBatch { namespace, ops }, durability, key)
+        .apply(
+            KvBatch {
+                namespace,
+                ops: ops.into(),
+            },
+            durability,
+            key,
+        )
         .await?;
     let last = done.versions.iter().flatten().max().copied();
     let durability = done.durability;

@@ -8,14 +8,13 @@ use firn_api::http::DOCUMENT_TYPE;
 use firn_engine::key::SeqNo;
 use firn_engine::{Db, Durability, Entry, Namespace};
 pub use firn_kv::batch::Condition;
-use firn_kv::batch::{Action, Op};
+use firn_kv::batch::{Action, KvBatch, Op};
 use firn_kv::chunk::KeyValue;
 use firn_kv::view::collections::{require_content, wrong_type};
 pub use firn_kv::view::content::Content;
 use firn_kv::view::content::{content_of, get_content};
 use firn_store::access::Right;
 use firn_store::backend::Consistency;
-use firn_store::backend::batch::{Batch, OPERATION_BYTES};
 use firn_store::backend::cold::{Depth, read_overlapped, try_read};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
@@ -206,31 +205,6 @@ impl Service {
             .collect())
     }
 
-    /// Whether each key exists, with a value of any type. Checks no permission.
-    pub(super) async fn keys_exist(&self, namespace: &str, keys: &[Bytes]) -> Result<Vec<bool>> {
-        let consistency = Consistency::Linearizable;
-        if !self.store().is_sharded() {
-            let is_point_read = keys.len() == 1;
-            let keys: Arc<[Bytes]> = keys.into();
-            let work = move |_: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
-                let exists = |key: &Bytes| {
-                    let found = db.get_entry(ns, key)?;
-                    first.record(found.as_ref().and_then(|entry| entry.expires_at_ms));
-                    Ok(found.is_some())
-                };
-                keys.iter().map(exists).collect()
-            };
-            let read = self.read_consistently(namespace, consistency, is_point_read, work);
-            let found = read.await;
-            if !self.store().is_sharded() {
-                return found;
-            }
-        }
-        let scanner = &self.shards().scanner;
-        let read = scanner.read_metadata_over_shards(namespace, keys.to_vec(), consistency);
-        Ok(Box::pin(read).await?.iter().map(Option::is_some).collect())
-    }
-
     /// Runs `work` on a state that satisfies `consistency`. `inline` marks a point read, which is first tried on this
     /// thread. `work` records the deadlines of the keys that it finds, and runs again if one is overdue.
     async fn read_consistently<T, F>(
@@ -304,57 +278,6 @@ impl Service {
         write: Write,
         options: WriteOptions,
     ) -> Result<Written> {
-        if options != WriteOptions::default() || self.redis().notify_flags() != 0 {
-            return self.write_as_batch(namespace, write, options).await;
-        }
-        limits::key(self.store().limits(), &write.key)?;
-        limits::value(
-            self.store().limits(),
-            write.value.as_ref().map_or(0, Bytes::len) as u64,
-        )?;
-        let scoped = self
-            .store()
-            .namespace_to_write(self.caller(), namespace)
-            .await?;
-        scoped.need(Right::Write, &write.key)?;
-        if write.value.is_some() {
-            self.kv().require_room()?;
-        }
-        let bytes = write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
-        let has_condition = write.condition.is_some();
-        let durability = self.store().effective_durability(write.durability);
-        // It frees the value, of which the batch has a copy.
-        let build = move || {
-            let mut batch = Batch::with_capacity(bytes + OPERATION_BYTES);
-            if let Some(condition) = write.condition {
-                batch.require(&scoped, &write.key, condition.to_engine())?;
-            }
-            match &write.value {
-                Some(value) => batch.put(&scoped, &write.key, value, write.expiry)?,
-                None => batch.delete(&scoped, &write.key)?,
-            }
-            Ok(batch)
-        };
-        let batch = self.store().inline_or_blocking(bytes, build).await?;
-        match self.commit(batch, has_condition, durability).await {
-            Ok(versions) => Ok(Written {
-                // One key is in one shard, so its version is known.
-                version: versions.of(0).unwrap_or_default(),
-                durability,
-            }),
-            Err(error) if error.code == Code::ConditionFailed => {
-                Err(Condition::failure(error.version))
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn write_as_batch(
-        &self,
-        namespace: &str,
-        write: Write,
-        options: WriteOptions,
-    ) -> Result<Written> {
         let action = match write.value {
             Some(value) => options.value_type.put(value, write.expiry),
             None => Action::Delete,
@@ -365,18 +288,14 @@ impl Service {
             action,
             condition: write.condition,
         };
-        let durability = self.store().effective_durability(write.durability);
-        if let Some(key) = options.idempotency_key
-            && let Some(version) = self.try_put_once(namespace, &op, durability, key).await?
-        {
-            return Ok(Written {
-                version,
-                durability,
-            });
-        }
-        let done = self
-            .apply_one(namespace, op, write.durability, options.idempotency_key)
-            .await?;
+        let batch = KvBatch {
+            namespace: namespace.to_owned(),
+            ops: [op].into(),
+        };
+        let applied = self
+            .apply(batch, write.durability, options.idempotency_key)
+            .await;
+        let done = applied.map_err(Error::without_index)?;
         Ok(Written {
             version: done.versions[0].unwrap_or_default(),
             durability: done.durability,

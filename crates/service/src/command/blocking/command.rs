@@ -68,7 +68,11 @@ impl Waiters {
         if !self.has_waiters() {
             return None;
         }
-        let keys: Vec<&[u8]> = request.commands.commands().flat_map(written_keys).collect();
+        let keys: Vec<&[u8]> = request
+            .commands()
+            .commands()
+            .flat_map(written_keys)
+            .collect();
         self.let_waiters_arrive(&keys).await;
         let (receipt, all_dropped) = mpsc::channel(1);
         let receipts = [receipt];
@@ -91,9 +95,9 @@ impl Waiters {
         }
         let count = match request.form {
             Form::Pipeline => response.ends.len(),
-            Form::Single | Form::Transaction => request.commands.len(),
+            Form::Single | Form::Transaction => request.commands().len(),
         };
-        let commands = request.commands.commands().take(count);
+        let commands = request.commands().commands().take(count);
         let written: Vec<&[u8]> = commands.flat_map(written_keys).collect();
         let Some(mut announced) = announced else {
             return self.serve_waiters(written).await;
@@ -128,11 +132,14 @@ impl Waiters {
         if request.form != Form::Pipeline || !self.has_waiters() {
             return None;
         }
-        let mut commands = request.commands.commands();
+        let mut commands = request.commands().commands();
         let last = commands.position(|it| written_keys(it).any(|key| self.is_awaited(key)))?;
-        let step = request.commands.steps().find(|step| step.contains(&last))?;
+        let step = request
+            .commands()
+            .steps()
+            .find(|step| step.contains(&last))?;
         Some(Arc::new(
-            request.with_commands(request.commands.slice(0..step.end)),
+            request.with_commands(request.commands().slice(0..step.end)),
         ))
     }
 

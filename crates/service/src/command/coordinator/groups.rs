@@ -142,7 +142,7 @@ impl Coordinator {
 
     /// `None` if the transaction must run alone.
     fn footprint_of(&self, request: &CommandRequest) -> Option<Footprint> {
-        let commands = &request.commands;
+        let commands = request.commands();
         if !request.watched.is_empty()
             || request.blocking.is_some()
             || request.is_slow()
@@ -152,7 +152,7 @@ impl Coordinator {
         {
             return None;
         }
-        let name = match (&request.batch, &request.namespace) {
+        let name = match (request.batch(), &request.namespace) {
             (Some(batch), _) => batch.only_namespace()?.to_owned(),
             (None, Some(name)) => name.clone(),
             (None, None) => database_name(request.db),

@@ -292,7 +292,7 @@ impl Coordinator {
             {
                 add(&rows, &slot.row_key);
             }
-            if let Some(batch) = &request.batch {
+            if let Some(batch) = request.batch() {
                 for op in batch.ops_that_read(request.notify_flags) {
                     if let Ok(ns) = self.store.scoped_namespace(caller, batch.namespace_of(op)) {
                         add(&ns, &op.key);
@@ -306,7 +306,7 @@ impl Coordinator {
             let Ok(ns) = self.store.scoped_namespace(caller, &name) else {
                 continue;
             };
-            for (command, args) in request.commands.commands() {
+            for (command, args) in request.commands().commands() {
                 if let Some(command) = command.filter(|c| c.exec_mode != ExecMode::Blind) {
                     command
                         .key_positions(args)

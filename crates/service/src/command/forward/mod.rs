@@ -18,7 +18,9 @@ use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::execute::local::Origin;
 use firn_redis::request::multi::CommandList;
-use firn_redis::request::{AttemptResult, CommandRequest, CommandResponse, Delivery, Form};
+use firn_redis::request::{
+    AttemptResult, CommandRequest, CommandResponse, Delivery, Form, Payload,
+};
 use firn_redis::{Redis, wire};
 use firn_replica::cancellation::shielded;
 use firn_replica::receipts::SETTLE_LIMIT;
@@ -95,7 +97,7 @@ impl Forwarder {
         let is_node = self.store.needs_read_barrier();
         let mut prefers_leader = is_node && self.prefers_leader(request);
         // Only the leader can keep writers and expiry away from a scan that has had a conflict.
-        let is_scan = request.blocking.is_none() && request.commands.scripts().next().is_none();
+        let is_scan = request.blocking.is_none() && request.commands().scripts().next().is_none();
         let origin = Origin {
             prefers_leader: prefers_leader || is_node && is_scan,
             ..Origin::default()
@@ -124,7 +126,7 @@ impl Forwarder {
     /// Whether the leader should run a request. Scans and blocking reads run here, to take load off the leader. If
     /// scripts are disabled on this node, they stay here too and are refused, whatever the leader's setting.
     fn prefers_leader(&self, request: &CommandRequest) -> bool {
-        let commands = &request.commands;
+        let commands = request.commands();
         if commands.scripts().next().is_some() {
             return self.redis.scripts().require_enabled().is_ok();
         }
@@ -155,7 +157,7 @@ impl Forwarder {
                 Some(Arc::clone(request))
             };
             let sent = sendable.as_ref().unwrap_or(request);
-            let has_script = sent.commands.scripts().next().is_some();
+            let has_script = sent.commands().scripts().next().is_some();
             let script_term = has_script.then(|| node.status().term);
             let sent_at = self.store.clock().monotonic();
             let tried = if sendable.is_some()
@@ -337,7 +339,7 @@ impl Forwarder {
         caller: &Caller,
         request: &Arc<CommandRequest>,
     ) -> Option<Arc<CommandRequest>> {
-        let needs_rules = request.commands.scripts().next().is_some() && caller.has_rules();
+        let needs_rules = request.commands().scripts().next().is_some() && caller.has_rules();
         if needs_rules
             || request.is_extended()
             || request.namespace.is_some()
@@ -346,7 +348,7 @@ impl Forwarder {
             return None;
         }
         let Some((row, args)) = request
-            .commands
+            .commands()
             .rows()
             .next()
             .filter(|_| request.form == Form::Pipeline)
@@ -354,7 +356,7 @@ impl Forwarder {
             return Some(Arc::clone(request));
         };
         Some(Arc::new(CommandRequest {
-            commands: CommandList::of(row, args),
+            payload: Payload::Commands(CommandList::of(row, args)),
             form: Form::Single,
             ..CommandRequest::clone(request)
         }))
@@ -368,11 +370,11 @@ impl Forwarder {
         let ran = match answer {
             Ok(Some(response)) if request.form == Form::Pipeline => response.ends.len(),
             Err(CommandError::Error(_)) if request.form == Form::Pipeline => 1,
-            Ok(Some(_)) | Err(CommandError::Error(_)) => request.commands.len(),
+            Ok(Some(_)) | Err(CommandError::Error(_)) => request.commands().len(),
             _ => 0,
         };
         request
-            .commands
+            .commands()
             .scripts_among(ran)
             .for_each(|script| self.redis.scripts().record_completed(script));
     }
@@ -380,7 +382,7 @@ impl Forwarder {
     /// Refuses to retry a script that was running when its leader failed, unless it completed before. The script may
     /// have caused the failure, and retries would then stop one node after the other.
     pub(crate) fn require_safe_retry(&self, request: &CommandRequest) -> Result<(), Error> {
-        let mut scripts = request.commands.scripts();
+        let mut scripts = request.commands().scripts();
         if scripts.all(|script| self.redis.scripts().has_completed(script)) {
             return Ok(());
         }
@@ -422,7 +424,7 @@ async fn call_leader(
     let may_be_slow = !request.may_wait();
     let message = wire::encode_request(caller, request, delivery);
     let mut call = node.forward(message.into(), may_be_slow);
-    let may_be_ended = request.may_wait() || request.commands.scripts().next().is_some();
+    let may_be_ended = request.may_wait() || request.commands().scripts().next().is_some();
     match delivery.id {
         Some(id) if may_be_ended => tokio::select! {
             biased;

@@ -204,6 +204,6 @@ async fn a_leader_of_an_old_build_gets_a_pipeline_one_command_at_a_time() {
     let sent = follower.sent();
     let shapes = sent
         .iter()
-        .map(|(request, it)| (request.commands.len(), it.is_version_1));
+        .map(|(request, it)| (request.commands().len(), it.is_version_1));
     assert_eq!(Vec::from_iter(shapes), [(2, false), (1, true)]);
 }

@@ -26,7 +26,7 @@ impl CommandRouter {
         {
             return None;
         }
-        let commands = request.commands.commands();
+        let commands = request.commands().commands();
         let count = commands
             .take_while(|(command, _)| command.is_some_and(|command| command.name == "get"))
             .count();
@@ -37,7 +37,7 @@ impl CommandRouter {
         let name = database_name(request.db);
         let namespace = self.store.backend.namespace(&name).ok()?;
         let mut owners = Vec::with_capacity(count);
-        for key in request.commands.keys().take(count) {
+        for key in request.commands().keys().take(count) {
             owners.push(self.router.owner_of(&state, &namespace, key).ok()?);
         }
         owners.dedup();
@@ -58,7 +58,7 @@ impl CommandRouter {
     ) -> Result<CommandResponse, CommandError> {
         let mut context = self.context_for(caller, request)?;
         let mut keys = Vec::with_capacity(count);
-        for key in request.commands.keys().take(count) {
+        for key in request.commands().keys().take(count) {
             context.ns.need(Right::Read, key)?;
             context.check_size(key, 0)?;
             keys.push(Bytes::copy_from_slice(key));

@@ -83,7 +83,7 @@ impl CommandRouter {
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
     ) -> Result<CommandResponse, CommandError> {
-        if request.commands.changes_catalog_among(1)
+        if request.commands().changes_catalog_among(1)
             && let Some(response) = Box::pin(self.load_known_scripts(request)).await?
         {
             return Ok(response);
@@ -234,13 +234,13 @@ impl CommandRouter {
 
     fn route(&self, request: &CommandRequest, found: &Findings) -> Result<Route> {
         let state = self.members.shard_state()?;
-        if let Some(batch) = &request.batch {
+        if let Some(batch) = request.batch() {
             if found.is_split || found.first_key.is_some() {
                 return Ok(Route::Coordinator(state.identity.shard, 0));
             }
             return self.route_batch(&state, request, batch);
         }
-        let commands = &request.commands;
+        let commands = request.commands();
         // Dropping indexes changes the catalog, which takes a transaction.
         if let Some(spread) =
             spread_without_keys(request).filter(|_| !self.may_drop_indexes(request, 1))

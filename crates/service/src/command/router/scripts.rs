@@ -64,7 +64,7 @@ impl Serve for ScriptsCall {
 /// The scripts that a request loads.
 fn loaded_scripts(request: &CommandRequest) -> Vec<ScriptId> {
     let is_load = |command: &DataCommand| command.name == "script|load";
-    let commands = request.commands.commands();
+    let commands = request.commands().commands();
     let loads = commands.filter(|(command, _)| command.is_some_and(is_load));
     loads.map(|(_, args)| ScriptId::of(args.get(2))).collect()
 }
@@ -75,7 +75,7 @@ pub(super) fn changes_stored_code(request: &CommandRequest) -> bool {
         let is_import = command.is_some_and(|command| command.name == "firn.import");
         is_import && args.len() > 2 && batch::changes_functions(args.get(2))
     };
-    let commands = &request.commands;
+    let commands = request.commands();
     commands.changes_catalog_among(commands.len()) || commands.commands().any(imports_functions)
 }
 
@@ -86,7 +86,7 @@ impl CommandRouter {
         request: &CommandRequest,
     ) -> Result<Option<CommandResponse>> {
         let ids = loaded_scripts(request);
-        if ids.len() != request.commands.len() || !request.watched.is_empty() {
+        if ids.len() != request.commands().len() || !request.watched.is_empty() {
             return Ok(None);
         }
         self.redis.scripts().require_enabled()?;
@@ -134,7 +134,7 @@ impl CommandRouter {
         let published = self.catalog.publish().await;
         let is_flush = |command: &DataCommand| command.name == "script|flush";
         if request
-            .commands
+            .commands()
             .commands()
             .any(|(command, _)| command.is_some_and(is_flush))
         {
@@ -160,7 +160,7 @@ impl CommandRouter {
         count: usize,
         leaves_node: bool,
     ) -> Arc<CommandRequest> {
-        let all = &request.commands;
+        let all = request.commands();
         let has_scripts = leaves_node && all.scripts_among(count).next().is_some();
         if count == all.len() && !has_scripts {
             return Arc::clone(request);
@@ -191,7 +191,7 @@ impl CommandRouter {
     /// Keeps the source of each `EVAL` that has succeeded.
     pub(super) fn keep_sources(&self, request: &CommandRequest, response: &CommandResponse) {
         let starts = std::iter::once(0).chain(response.ends.iter().copied());
-        for ((command, args), start) in request.commands.commands().zip(starts) {
+        for ((command, args), start) in request.commands().commands().zip(starts) {
             let is_eval = command.is_some_and(|command| matches!(command.name, "eval" | "eval_ro"));
             if is_eval && response.reply.get(start).is_some_and(|kind| *kind != b'-') {
                 let id = ScriptId::of(args.get(1));

@@ -32,7 +32,7 @@ fn spread_of(request: &CommandRequest) -> Option<Spread> {
     if request.form == Form::Transaction || request.result_slot.is_some() {
         return None;
     }
-    request.commands.get(0).0?.facts.spread
+    request.commands().get(0).0?.facts.spread
 }
 
 /// For a first command that runs over shards if its keys have several owners.
@@ -47,7 +47,7 @@ pub(super) fn spread_without_keys(request: &CommandRequest) -> Option<Spread> {
 
 /// Whether one of the first `count` commands empties databases.
 pub(super) fn flushes(request: &CommandRequest, count: usize) -> bool {
-    let mut commands = request.commands.commands().take(count);
+    let mut commands = request.commands().commands().take(count);
     commands.any(|(command, _)| command.is_some_and(|command| command.facts.is_flush))
 }
 
@@ -56,7 +56,7 @@ type Reads = Vec<(Bytes, Option<KeyEntry>)>;
 
 /// Runs the handler of the request's first command, which may read only `reads`. Leaves its writes in the batch.
 fn run_handler(context: &mut Context, request: &CommandRequest, reads: &Reads) -> CommandResult {
-    let (Some(command), args) = request.commands.get(0) else {
+    let (Some(command), args) = request.commands().get(0) else {
         return Ok(());
     };
     context.is_spread = true;
@@ -100,7 +100,7 @@ impl CommandRouter {
             self.store.read_barrier(false, None).await?;
         }
         let mut context = self.context_for(caller, request)?;
-        let (command, args) = request.commands.get(0);
+        let (command, args) = request.commands().get(0);
         let ns = context.ns.clone();
         match spread {
             Spread::Get | Spread::Exists | Spread::Set | Spread::Delete | Spread::DeleteRange => {
@@ -157,7 +157,7 @@ impl CommandRouter {
         };
         self.store.read_barrier(is_stale, None).await?;
         let request = Arc::clone(request);
-        let look_up = move || Ok((Task::new(&context, request.commands.get(0).1), context));
+        let look_up = move || Ok((Task::new(&context, request.commands().get(0).1), context));
         let (task, mut context) = self.store.blocking(look_up).await?;
         let task = task?;
         let outcome = self.search_over_shards(&task, level).await?;
@@ -213,7 +213,7 @@ impl CommandRouter {
         request: &CommandRequest,
         ns: &ScopedNamespace,
     ) -> Result<Reads> {
-        let (Some(command), args) = request.commands.get(0) else {
+        let (Some(command), args) = request.commands().get(0) else {
             return Ok(Vec::new());
         };
         let mut keys = Vec::new();

@@ -5,35 +5,36 @@ use std::sync::Arc;
 use firn_api::code::Code;
 use firn_engine::Durability;
 use firn_kv::batch::{Action, Condition, KvBatch, Op};
-use firn_store::access::Right;
+use firn_kv::event::Event;
+use firn_replica::cancellation::run_detached;
+use firn_replica::transport::BoxFuture;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
 use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
-use firn_store::error::{Error, Result};
+use firn_store::error::{Error, Result, unacknowledged};
 use firn_store::expiry::Expiry;
-use firn_store::idempotency::{IdempotencyKey, ResultSlot, StoredResult, WrittenVersions};
+use firn_store::idempotency::{ResultSlot, StoredResult, WrittenVersions};
 use firn_store::store::write::Versions;
 
+use crate::request::batch::validate::Namespaces;
+use crate::request::batch::written::BatchWritten;
 use crate::service::Service;
 
 /// Room for the row of a short request's result.
 const TYPICAL_RESULT_BYTES: usize = 192;
 
 /// Where and for how long a batch stores its result.
-#[derive(Clone)]
 pub(super) struct NewResult {
-    pub(super) slot: ResultSlot,
+    pub(super) slot: Arc<ResultSlot>,
     pub(super) rows: ScopedNamespace,
     pub(super) expiry: Expiry,
-    /// The number of the client's operations. The server may add checks behind them.
-    pub(super) op_count: usize,
 }
 
 impl NewResult {
     fn add_to(&self, batch: &mut Batch, write_indexes: &[Option<usize>]) -> Result<()> {
         let result = StoredResult {
             request: self.slot.request,
-            versions: WrittenVersions::before(batch.len(), &write_indexes[..self.op_count]),
+            versions: WrittenVersions::before(batch.len(), write_indexes),
             reply: Vec::new(),
         };
         let row_key = &self.slot.row_key;
@@ -57,80 +58,66 @@ fn add_op(batch: &mut Batch, op: &Op, scoped: &ScopedNamespace) -> Result<()> {
     }
 }
 
-/// Returns the engine's batch, and the index of each operation's first write in it.
-fn encode(
-    request: &KvBatch,
-    namespaces: &[ScopedNamespace],
-    result: Option<&NewResult>,
-) -> Result<(Batch, Vec<Option<usize>>)> {
-    let ops = &request.ops;
-    let mut batch =
-        Batch::with_capacity(request.bytes() + ops.len() * OPERATION_BYTES + TYPICAL_RESULT_BYTES);
-    let mut write_indexes = Vec::with_capacity(ops.len());
-    for (index, (op, scoped)) in ops.iter().zip(namespaces).enumerate() {
-        write_indexes.push(op.action.writes().then_some(batch.len()));
-        add_op(&mut batch, op, scoped).map_err(|e| e.at(index))?;
+/// A plain batch that has been validated.
+pub(super) struct PlainWrite {
+    pub(super) batch: Arc<KvBatch>,
+    pub(super) namespaces: Namespaces,
+    /// If it exists already, that is a failed condition.
+    pub(super) result: Option<NewResult>,
+    pub(super) durability: Durability,
+}
+
+impl PlainWrite {
+    /// Returns the engine's batch, and the index of each operation's first write in it.
+    fn encode(self) -> Result<(Batch, Vec<Option<usize>>)> {
+        let ops = &self.batch.ops;
+        let result_bytes = if self.result.is_some() {
+            TYPICAL_RESULT_BYTES
+        } else {
+            0
+        };
+        let mut batch =
+            Batch::with_capacity(self.batch.bytes() + ops.len() * OPERATION_BYTES + result_bytes);
+        let mut write_indexes = Vec::with_capacity(ops.len());
+        for (index, (op, scoped)) in ops.iter().zip(self.namespaces.of_each_op()).enumerate() {
+            write_indexes.push(op.action.writes().then_some(batch.len()));
+            add_op(&mut batch, op, scoped).map_err(|e| e.at(index))?;
+        }
+        if let Some(result) = &self.result {
+            result.add_to(&mut batch, &write_indexes)?;
+        }
+        Ok((batch, write_indexes))
     }
-    if let Some(result) = result {
-        result.add_to(&mut batch, &write_indexes)?;
-    }
-    Ok((batch, write_indexes))
 }
 
 impl Service {
-    /// The first attempt of a small put with an idempotency key, without the lists that a batch allocates. Returns its
-    /// version, or `None` if nothing was written and [`Service::apply`] must decide.
-    pub(crate) async fn try_put_once(
+    /// Publishes the events once, after the write is acknowledged and before the reply, even if the client leaves. If
+    /// this node dies in between, or does not learn the outcome, they are lost.
+    pub(super) fn write_plain_and_publish(
         &self,
-        namespace: &str,
-        op: &Op,
-        durability: Durability,
-        key: IdempotencyKey,
-    ) -> Result<Option<u64>> {
-        let (Action::Put { value, .. }, None) = (&op.action, op.condition) else {
-            return Ok(None);
-        };
-        let bytes = op.key.len() + value.len();
-        if bytes > INLINE_WRITE_BYTES || self.redis().notify_flags() != 0 || self.kv().is_full() {
-            return Ok(None);
-        }
-        self.store().check_size(&op.key, value.len())?;
-        let scoped = self
-            .store()
-            .namespace_to_write(self.caller(), namespace)
-            .await?;
-        scoped.need(Right::Write, &op.key)?;
-        let result = NewResult {
-            rows: self.result_rows().await?,
-            slot: ResultSlot {
-                row_key: key.row_key(self.caller(), namespace, &op.key),
-                request: KvBatch::hash_of(namespace, std::slice::from_ref(op)),
-            },
-            expiry: StoredResult::expiry(self.store().time_ms()),
-            op_count: 1,
-        };
-        let mut batch = Batch::with_capacity(bytes + OPERATION_BYTES + TYPICAL_RESULT_BYTES);
-        add_op(&mut batch, op, &scoped)?;
-        result.add_to(&mut batch, &[Some(0)])?;
-        match self.commit(batch, false, durability).await {
-            Err(error) if error.code == Code::ConditionFailed => Ok(None),
-            versions => Ok(Some(versions?.of(0).unwrap_or_default())),
-        }
+        plain: PlainWrite,
+        events: Vec<Event>,
+    ) -> BoxFuture<'_, Result<BatchWritten>> {
+        let service = self.clone();
+        let write = Box::pin(async move {
+            let written = service.write_plain(plain).await?;
+            service.inner.publisher.publish_events(&events).await;
+            Ok(written)
+        });
+        Box::pin(async move {
+            run_detached(write)
+                .await
+                .ok_or_else(|| unacknowledged(None))?
+        })
     }
 
-    /// Returns the version that each operation has written. A `result` that exists already is a failed condition.
-    /// The reference to the request is dropped once the engine's batch has a copy of its values.
-    pub(super) async fn write_plain(
-        &self,
-        request: Arc<KvBatch>,
-        namespaces: Vec<ScopedNamespace>,
-        result: Option<NewResult>,
-        durability: Durability,
-    ) -> Result<Vec<Option<u64>>> {
-        let has_condition = |&index: &usize| request.ops[index].condition.is_some();
-        let conditional: Vec<usize> = (0..request.ops.len()).filter(has_condition).collect();
-        let bytes = request.bytes();
-        let build = move || encode(&request, &namespaces, result.as_ref());
+    pub(super) async fn write_plain(&self, plain: PlainWrite) -> Result<BatchWritten> {
+        let durability = plain.durability;
+        let ops = &plain.batch.ops;
+        let has_condition = |&index: &usize| ops[index].condition.is_some();
+        let conditional: Vec<usize> = (0..ops.len()).filter(has_condition).collect();
+        let bytes = plain.batch.bytes();
+        let build = move || plain.encode();
         let (batch, write_indexes) = self.store().inline_or_blocking(bytes, build).await?;
         match self
             .commit(batch, !conditional.is_empty(), durability)
@@ -138,7 +125,8 @@ impl Service {
         {
             Ok(versions) => {
                 let version_at = |index: Option<usize>| versions.of(index? as u64);
-                Ok(write_indexes.into_iter().map(version_at).collect())
+                let versions = write_indexes.into_iter().map(version_at).collect();
+                Ok(BatchWritten::plain(versions, durability))
             }
             Err(error) if error.code == Code::ConditionFailed => {
                 let index = error.index.and_then(|nth| conditional.get(nth as usize));
@@ -153,7 +141,7 @@ impl Service {
     ///
     /// # Errors
     /// A failed condition; a write failure.
-    pub(crate) async fn commit(
+    async fn commit(
         &self,
         mut batch: Batch,
         has_conditions: bool,

@@ -9,12 +9,24 @@ use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result};
 use firn_store::limits;
 use firn_store::range::Range;
+use smallvec::SmallVec;
 
 use crate::service::Service;
 
+/// The namespaces of a batch's operations, each with the number of consecutive operations that use it.
+pub(super) struct Namespaces(SmallVec<[(ScopedNamespace, usize); 1]>);
+
+impl Namespaces {
+    pub(super) fn of_each_op(&self) -> impl Iterator<Item = &ScopedNamespace> {
+        self.0
+            .iter()
+            .flat_map(|(scoped, count)| std::iter::repeat_n(scoped, *count))
+    }
+}
+
 impl Service {
     /// Checks a batch, and returns the namespace of each operation.
-    pub(super) async fn validate(&self, batch: &KvBatch) -> Result<Vec<ScopedNamespace>> {
+    pub(super) async fn validate(&self, batch: &KvBatch) -> Result<Namespaces> {
         let ops = &batch.ops;
         let max = self.store().limits().batch_ops;
         limits::within(
@@ -26,21 +38,23 @@ impl Service {
         if ops.is_empty() {
             return Err(Error::invalid("the batch has no operations"));
         }
-        let mut namespaces: Vec<ScopedNamespace> = Vec::with_capacity(ops.len());
+        let mut namespaces = Namespaces(SmallVec::new());
         for (index, op) in ops.iter().enumerate() {
             self.check_shape(op).map_err(|e| e.at(index))?;
             let name = batch.namespace_of(op);
-            let scoped = match namespaces.last() {
-                // Most batches use one namespace, so avoid a lookup per operation.
-                Some(last) if last.name() == name => last.clone(),
-                _ => {
-                    let found = self.store().namespace_to_write(self.caller(), name).await;
-                    found.map_err(|e| e.at(index))?
-                }
-            };
-            self.check_permissions(op, &scoped)
-                .map_err(|e| e.at(index))?;
-            namespaces.push(scoped);
+            if namespaces
+                .0
+                .last()
+                .is_none_or(|(last, _)| last.name() != name)
+            {
+                let found = self.store().namespace_to_write(self.caller(), name).await;
+                namespaces.0.push((found.map_err(|e| e.at(index))?, 0));
+            }
+            if let Some((scoped, count)) = namespaces.0.last_mut() {
+                self.check_permissions(op, scoped)
+                    .map_err(|e| e.at(index))?;
+                *count += 1;
+            }
         }
         Ok(namespaces)
     }

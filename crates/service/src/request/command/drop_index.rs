@@ -26,7 +26,7 @@ impl Service {
         unblock: &'a Unblock,
     ) -> BoxFuture<'a, Result<CommandResponse, CommandError>> {
         Box::pin(async move {
-            let commands = request.commands.slice(0..at.max(1));
+            let commands = request.commands().slice(0..at.max(1));
             let answer = self.execute_part(request, commands, unblock).await;
             if at > 0 || !is_too_large(&answer) {
                 return answer;

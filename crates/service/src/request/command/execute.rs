@@ -74,7 +74,7 @@ impl Service {
             let caller = self.caller();
             let waiters = &self.inner.waiters;
             if let Some(blocking) = request.blocking
-                && let (Some(command), args) = request.commands.get(0)
+                && let (Some(command), args) = request.commands().get(0)
                 && request.may_wait()
             {
                 let tries =

@@ -186,7 +186,7 @@ impl Core {
             ..Origin::default()
         };
         // Its sender reports a client that has left, so that a slow script is not repeated for nobody.
-        let has_script = request.commands.scripts().next().is_some();
+        let has_script = request.commands().scripts().next().is_some();
         let script_id = delivery.id.filter(|_| has_script);
         let waiting = &self.inner.forwarder.waiting;
         if let Some(id) = script_id {

@@ -86,7 +86,7 @@ impl Reply {
 /// `SCRIPT KILL` and `FUNCTION KILL` count as writes, but are no part of a commit.
 fn may_change_data(request: &CommandRequest) -> bool {
     let mut commands = request
-        .commands
+        .commands()
         .commands()
         .filter_map(|(command, _)| command);
     commands.any(|command| command.flags.writes && !command.name.ends_with("|kill"))
@@ -157,7 +157,7 @@ impl Service {
     /// Runs a request that has an idempotency key.
     async fn replies_once(&self, request: CommandRequest) -> Result<Vec<Reply>> {
         let adds_data = request
-            .commands
+            .commands()
             .commands()
             .any(|(command, _)| command.is_some_and(|it| it.is("denyoom")));
         let explain = |error| {
@@ -176,7 +176,8 @@ impl Service {
         &self,
         request: CommandRequest,
     ) -> Result<CommandResponse> {
-        let may_publish = request.notify_flags != 0 || request.commands.scripts().next().is_some();
+        let may_publish =
+            request.notify_flags != 0 || request.commands().scripts().next().is_some();
         let service = self.clone();
         let call = Box::pin(async move {
             let response = service
@@ -213,7 +214,7 @@ impl Service {
     /// As [`Service::command`].
     pub fn read_directly(&self, namespace: &str, words: Vec<Vec<u8>>) -> Result<Option<Reply>> {
         let request = self.request_of(namespace, &[words])?;
-        let (Some(command), args) = request.commands.get(0) else {
+        let (Some(command), args) = request.commands().get(0) else {
             return Ok(None);
         };
         let mut context = Context::new(Arc::clone(self.redis()), self.caller().clone(), &COMMANDS);
@@ -287,7 +288,7 @@ impl Service {
 
     /// Runs a request, publishes its events, and decodes its replies.
     async fn replies_to(&self, request: CommandRequest) -> Result<Vec<Reply>> {
-        let count = request.commands.len();
+        let count = request.commands().len();
         let answer = self.call_and_publish(request).await?;
         let mut at = 0;
         let mut replies = Vec::with_capacity(count);

@@ -7,7 +7,7 @@ use super::{State, Undo, WriteSet};
 fn value_of(state: &mut State) -> Option<&mut Range<usize>> {
     match state {
         State::Dirty(write) | State::Clean(write) => write.value.as_mut(),
-        State::Unknown | State::Read(_) | State::ReadPart(_) => None,
+        State::Unknown | State::Read(_) | State::ReadPart(_) | State::Shared(..) => None,
     }
 }
 

@@ -5,12 +5,12 @@
 //! logs 16 elements and one metadata entry. Nothing can read the entries that are left out: a batch is atomic.
 //! An entry whose expiry changes stays, because `WATCH` of a stream looks for that in the changefeed.
 
+use bytes::Bytes;
 use firn_engine::batch::Savepoint;
-use firn_replica::planted::{
-    Bug, {self},
-};
+use firn_replica::planted::{self, Bug};
 
-use super::{State, ValueKind, WriteSet};
+use super::{State, ValueKind, Write, WriteSet};
+use crate::backend::ScopedNamespace;
 use crate::backend::batch::Batch;
 use crate::error::Result;
 use crate::expiry::Expiry;
@@ -60,6 +60,32 @@ impl WriteSet {
         self.dirty.clear();
         self.bytes = 0;
         Ok(())
+    }
+
+    /// Appends the put of a string to `batch` at once, and keeps no copy of it. Emit the step's earlier writes first.
+    pub fn put_shared(
+        &mut self,
+        batch: &mut Batch,
+        namespace: &ScopedNamespace,
+        key: &[u8],
+        value: &Bytes,
+        expiry: Option<Expiry>,
+    ) -> Result<()> {
+        batch.put(namespace, key, value, expiry)?;
+        let slot = self.add_slot(namespace, key);
+        debug_assert!(
+            !matches!(self.slots[slot].state, State::Dirty(_)),
+            "an earlier write of the key is not in the batch"
+        );
+        self.set(slot, State::Shared(value.clone(), expiry));
+        self.changed.push(slot);
+        Ok(())
+    }
+
+    /// Makes a key absent for the rest of the attempt, because its put in the batch has expired already.
+    pub fn hide(&mut self, namespace: &ScopedNamespace, key: &[u8]) {
+        let slot = self.add_slot(namespace, key);
+        self.set(slot, State::Clean(Write::DELETED));
     }
 
     /// Whether the step has written a new value of `last` with the same expiry, and otherwise only single subkeys.

@@ -121,6 +121,8 @@ enum State {
     Dirty(Write),
     /// Written, and in the batch or covered by a range delete.
     Clean(Write),
+    /// A string that is in the batch. Its bytes are shared with its request.
+    Shared(bytes::Bytes, Option<Expiry>),
 }
 
 #[derive(Debug)]
@@ -385,6 +387,12 @@ impl WriteSet {
                     version: 0,
                 }))
             }
+            Some(State::Shared(value, expiry)) => Some(Some(KeyEntry {
+                value: Bytes::Written(value.to_vec()),
+                is_typed: false,
+                expiry: *expiry,
+                version: 0,
+            })),
             Some(State::Read(found)) => Some(found.clone()),
             Some(State::Unknown | State::ReadPart(_)) | None => {
                 self.namespaces[space].deleted.contains(key).then_some(None)
@@ -399,7 +407,7 @@ impl WriteSet {
         match space.and_then(|space| self.state_of(space, key)) {
             Some(State::Dirty(write) | State::Clean(write)) => write.value.is_none(),
             Some(State::Read(found)) => found.is_none(),
-            Some(State::Unknown | State::ReadPart(_)) | None => false,
+            Some(State::Unknown | State::ReadPart(_) | State::Shared(..)) | None => false,
         }
     }
 
@@ -407,7 +415,10 @@ impl WriteSet {
     #[inline]
     pub fn is_written_earlier(&self, id: u32, key: &[u8]) -> bool {
         let state = self.find_space(id).and_then(|at| self.state_of(at, key));
-        matches!(state, Some(State::Clean(write)) if write.value.is_some())
+        matches!(
+            state,
+            Some(State::Clean(Write { value: Some(_), .. }) | State::Shared(..))
+        )
     }
 
     /// Caches the result of a read.
@@ -460,17 +471,20 @@ impl WriteSet {
         let end = range.1.as_ref().map(Vec::as_slice);
         let slots = self.ordered(space).range::<[u8], _>((start, end));
         let written = slots.filter_map(move |(key, &slot)| {
-            let (State::Dirty(write) | State::Clean(write)) = &self.slots[slot].state else {
-                return None;
+            let (value, is_typed, expiry) = match &self.slots[slot].state {
+                State::Dirty(write) | State::Clean(write) => {
+                    (write.value_in(&self.values), write.is_typed(), write.expiry)
+                }
+                State::Shared(value, expiry) => (Some(&value[..]), false, *expiry),
+                State::Unknown | State::Read(_) | State::ReadPart(_) => return None,
             };
-            let value = write.value_in(&self.values);
             let entry = value.map(|value| EntryRef {
                 key,
                 value: Some(value),
-                is_typed: write.is_typed(),
+                is_typed,
                 kind: None,
                 version: 0,
-                expires_at_ms: write.expiry.map(|expiry| expiry.at_ms),
+                expires_at_ms: expiry.map(|expiry| expiry.at_ms),
             });
             Some((&**key, entry))
         });

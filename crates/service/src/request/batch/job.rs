@@ -1,0 +1,66 @@
+//! Runs a batch as a [job](firn_kv::batch::run) of the executor: here, on the leader, or over shards.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_engine::Durability;
+use firn_kv::batch::KvBatch;
+use firn_redis::request::CommandRequest;
+use firn_replica::transport::BoxFuture;
+use firn_store::error::{Error, Result};
+use firn_store::idempotency::ResultSlot;
+
+use crate::request::batch::written::BatchWritten;
+use crate::service::Service;
+
+/// How often and after which pause a repeat asks again for versions that the first request is still collecting from
+/// its shards.
+const MAX_VERSION_LOOKUPS: usize = 8;
+const VERSION_LOOKUP_PAUSE: Duration = Duration::from_millis(50);
+
+impl Service {
+    pub(super) fn run_job(
+        &self,
+        batch: Arc<KvBatch>,
+        slot: Option<Arc<ResultSlot>>,
+        durability: Durability,
+    ) -> BoxFuture<'_, Result<BatchWritten>> {
+        let request = CommandRequest {
+            durability: Some(durability),
+            notify_flags: self.redis().notify_flags(),
+            result_slot: slot,
+            ..CommandRequest::of_batch(Arc::clone(&batch))
+        };
+        Box::pin(async move {
+            let run = || async {
+                let response = self.call_and_publish(request.clone()).await?;
+                let unreadable = || {
+                    Error::new(
+                        Code::OutcomeUnknown,
+                        "cannot decode the result of the batch",
+                    )
+                };
+                BatchWritten::decode(&batch, response, durability).ok_or_else(unreadable)
+            };
+            let mut done = run().await?;
+            if request.result_slot.is_none() {
+                return Ok(done);
+            }
+            for _ in 0..MAX_VERSION_LOOKUPS {
+                let mut ops = batch.ops.iter().zip(&done.versions);
+                if ops.all(|(op, version)| version.is_some() || !op.action.writes()) {
+                    break;
+                }
+                tokio::time::sleep(VERSION_LOOKUP_PAUSE).await;
+                // The batch is applied, so an error must not reach the client.
+                let Ok(repeated) = run().await else { break };
+                for (version, known) in done.versions.iter_mut().zip(repeated.versions) {
+                    *version = version.or(known);
+                }
+                done.results = repeated.results;
+            }
+            Ok(done)
+        })
+    }
+}
