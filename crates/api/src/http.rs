@@ -34,6 +34,24 @@ pub const KV_VERSION: &str = "kv-version";
 pub const KV_CURSOR: &str = "kv-cursor";
 /// Request header of writes, and gRPC metadata: a unique text, under which the write is applied at most once.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// Request header: `CLIENT-NUMBER`, under which a probe finds the request while it runs.
+pub const KV_CALL: &str = "kv-call";
+/// Request header of `/livez`: the `CLIENT` whose running requests the reply should list.
+pub const KV_PROBE: &str = "kv-probe";
+/// Reply header of such a probe: the numbers of those requests, with commas between them.
+pub const KV_CALLS: &str = "kv-calls";
+/// Reply header of such a probe: a text that differs for each server process.
+pub const KV_NODE: &str = "kv-node";
+/// Request header: hints that a server may ignore (RFC 7240).
+pub const PREFER: &str = "prefer";
+/// Reply header of a watch: the server follows [`PREFER_TIME`].
+pub const PREFERENCE_APPLIED: &str = "preference-applied";
+/// Hint of a range: the client will not use the watch token.
+pub const PREFER_NO_WATCH_TOKEN: &str = "no-watch-token";
+/// Hint of a range: the client wants no entry beyond the limit.
+pub const PREFER_LAST_PAGE: &str = "last-page";
+/// Hint of a watch: heartbeats should have the store's time.
+pub const PREFER_TIME: &str = "time";
 
 /// An RFC 9457 problem document with FirnDB's extension members. Absent members are not serialized.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -81,6 +81,11 @@ impl Connector {
         }
     }
 
+    /// Opens one connection, for a caller that has a pool of its own.
+    pub fn open(mut self, target: Uri) -> <Self as Service<Uri>>::Future {
+        self.call(target)
+    }
+
     /// Connects through the proxies that `rules` choose.
     #[must_use]
     pub fn with_proxies(self, rules: Arc<dyn ProxyRules>) -> Self {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::base::key::SeqNo;
+use crate::base::key::{NamespaceId, SeqNo};
 use crate::core::expiry_horizon::{ExpiryHold, FrozenTime, WriteTimes};
 use crate::db::Db;
 
@@ -32,6 +32,21 @@ impl Db {
     #[doc(hidden)]
     pub fn expiry_horizon_ms(&self) -> u64 {
         self.core().expiry_horizon.current_ms()
+    }
+
+    /// Whether a value of a namespace may expire between the horizon and `time_ms`. Only a database with an external
+    /// log keeps track, so any other says yes.
+    #[doc(hidden)]
+    pub fn may_expire_by(&self, namespace: NamespaceId, time_ms: u64) -> bool {
+        let Some(external) = &self.core().external else {
+            return true;
+        };
+        let horizon_ms = self.expiry_horizon_ms();
+        let mut by_namespace = external.deadlines.lock();
+        let next_ms = by_namespace
+            .get_mut(&namespace)
+            .and_then(|it| it.next_after(horizon_ms));
+        next_ms.is_some_and(|next_ms| next_ms <= time_ms)
     }
 
     /// The time by which the reads of this thread judge expiry, in Unix milliseconds. It may be frozen.

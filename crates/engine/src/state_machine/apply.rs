@@ -210,8 +210,13 @@ impl Applier {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         let mut deadlines = Deadlines::default();
         for tree in core.trees.load().iter() {
+            let mut of_tree = Deadlines::default();
             for (_, file) in tree.state().levels.all_files() {
                 deadlines.add_table(file.expiry());
+                of_tree.add_table(file.expiry());
+            }
+            if let Some(external) = &core.external {
+                external.deadlines.lock().insert(tree.id, of_tree);
             }
         }
         let deadlines = Mutex::new(deadlines);
@@ -449,7 +454,10 @@ impl Applier {
                 && let Some(external) = &core.external
             {
                 external.note_expiring();
-                self.deadlines.lock().add(expiry(value).unwrap_or(0));
+                let at_ms = expiry(value).unwrap_or(0);
+                self.deadlines.lock().add(at_ms);
+                let mut by_namespace = external.deadlines.lock();
+                by_namespace.entry(tree.id).or_default().add(at_ms);
             }
             if matches!(operation.kind, Kind::Delete | Kind::RangeDelete) {
                 core.note_deletes(tree);
@@ -541,6 +549,7 @@ impl Applier {
         self.core.overview.forget(tree);
         self.core.forget_collection_debt(tree);
         external.drop_namespace(tree.id);
+        external.deadlines.lock().remove(&tree.id);
         self.swap_trees(|trees| trees.remove(tree.id));
         Ok(Outcome::Dropped)
     }

@@ -7,7 +7,7 @@
 //! time u64 (Unix milliseconds) | state of the log's owner (the rest)
 //! ```
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use crate::base::error::{Error, Result};
 use crate::base::key::{NamespaceId, SeqNo};
 use crate::core::changefeed::{Committed, RecordBuffer};
+use crate::state_machine::deadlines::Deadlines;
 use crate::tree::version::edit::Applied;
 use crate::tree::version::set::VersionSet;
 use crate::tree::{BlobSlot, Immutable, TableSlot, Tree};
@@ -181,6 +182,8 @@ pub struct External {
     is_nearly_full: AtomicBool,
     /// There may be values that expire.
     may_expire: AtomicBool,
+    /// When those of each namespace may do so.
+    pub(crate) deadlines: Mutex<BTreeMap<NamespaceId, Deadlines>>,
     /// An entry was applied partially, so the in-memory state matches no log position.
     has_failed: AtomicBool,
     /// Free disk space that the log's owner requires, in bytes; see [`keep_free`](crate::Applier::keep_free).
@@ -236,6 +239,7 @@ impl External {
             is_nearly_full: AtomicBool::new(false),
             // Existing files have not been inspected, so assume that they have expiring values.
             may_expire: AtomicBool::new(applied.is_some()),
+            deadlines: Mutex::default(),
             has_failed: AtomicBool::new(false),
             kept_free: AtomicU64::new(0),
         })

@@ -16,6 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::blocking::Blocking;
 use crate::config::listen::{Dialect, DialectLimits};
 use crate::dialect::{DialectHandler, Session};
+use crate::http::calls::Calls;
 use crate::http::cors::AllowedOrigins;
 use crate::http::{HttpFrontend, RequestHandler};
 use crate::net::timeouts::Activity;
@@ -60,6 +61,7 @@ impl Loopback {
         // A new database has no users.
         let _ = core.store().refresh_access();
         let frontend = Arc::new(HttpFrontend {
+            calls: Calls::new(&core),
             metrics: Metrics::new(
                 core.clone(),
                 None,

@@ -89,6 +89,7 @@ async fn open(frontend: &RequestHandler, request: RangeRequest) -> Result<RangeS
         snapshot: request.snapshot,
         count_only: request.count_only,
         fingerprint: request.fingerprint,
+        ..RangeQuery::default()
     };
     frontend.service.stream(query, ProtoSink::default()).await
 }

@@ -103,7 +103,7 @@ pub(crate) async fn mget(
     query: Option<&str>,
     body: &mut Upload,
 ) -> Result<Reply> {
-    let params = Params::parse(query, &["consistency", "enc"])?;
+    let params = Params::parse(query, &["consistency", "enc", "at"])?;
     let consistency = params.consistency()?;
     let enc = params.enc()?;
     let decode = |_: &Core, body: MgetBody| -> Result<Vec<Vec<u8>>> {
@@ -117,7 +117,13 @@ pub(crate) async fn mget(
         .collect()
     };
     let (keys, _reservation) = frontend.json_body(body, decode).await?;
-    let entries = frontend.service.multi_get(ns, keys, consistency).await?;
+    let entries = match params.text("at")? {
+        None => frontend.service.multi_get(ns, keys, consistency).await?,
+        Some(id) => {
+            let found = frontend.service.multi_get_at(ns, &keys, id).await?;
+            keys.into_iter().zip(found).collect()
+        }
+    };
     let bytes = |(key, entry): &(Vec<u8>, Option<Content>)| {
         key.len() + entry.as_ref().map_or(0, |found| found.entry.value.len())
     };

@@ -62,6 +62,7 @@ impl RequestHandler {
         activity: Arc<Activity>,
     ) -> Reply {
         let (parts, body) = request.into_parts();
+        let _listed = self.calls.list(&parts.headers);
         let mut body = Upload::from(body);
         activity.set_has_content_length(body.is_sized());
         let core = self.core.clone();
@@ -247,6 +248,7 @@ impl RequestHandler {
                 let ns = ns.map(|ns| namespace(Some(ns))).transpose()?;
                 watch::get(self, ns, parts).await
             }
+            Target::Snapshots { ns } => range::create_snapshot(self, &namespace(ns)?, query).await,
             Target::Snapshot { id } => range::release(self, id, query).await,
             Target::Namespaces => admin::namespaces(self, query).await,
             Target::Namespace { ns } => admin::namespace(self, &namespace(Some(ns))?, parts).await,
@@ -279,7 +281,7 @@ impl RequestHandler {
             Target::Users | Target::User { .. } | Target::Roles | Target::Role { .. } => {
                 users::answer(self, target, parts, body).await
             }
-            Target::Livez => self.livez(query),
+            Target::Livez => self.livez(parts).await,
             Target::Readyz => self.readyz(path, query).await,
             Target::Metrics => self.metrics_page(parts).await,
             Target::OpenApi => {
@@ -289,13 +291,15 @@ impl RequestHandler {
         }
     }
 
-    fn livez(&self, query: Option<&str>) -> Result<Reply> {
-        let params = Params::parse(query, &["verbose", "exclude"])?;
+    async fn livez(&self, parts: &Parts) -> Result<Reply> {
+        let params = Params::parse(parts.uri.query(), &["verbose", "exclude"])?;
         check_excluded(&params)?;
-        Ok(text_page(
-            StatusCode::OK,
-            health::page("livez", &[], params.flag("verbose")?),
-        ))
+        let page = health::page("livez", &[], params.flag("verbose")?);
+        let mut reply = text_page(StatusCode::OK, page);
+        self.calls
+            .answer(&self.core, &parts.headers, reply.headers_mut())
+            .await;
+        Ok(reply)
     }
 
     async fn readyz(&self, path: &str, query: Option<&str>) -> Result<Reply> {

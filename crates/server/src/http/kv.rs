@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{KV_CONSISTENCY, KV_EXPIRES_AT};
+use firn_api::http::{KV_CONSISTENCY, KV_EXPIRES_AT, PREFER};
 use firn_service::error::{Error, Result};
 use firn_service::expiry::checked_expiry;
 use firn_service::request::kv::{Condition, ValueType, Write, WriteOptions};
@@ -25,12 +25,20 @@ pub(crate) async fn get(
     raw: &str,
     parts: &Parts,
 ) -> Result<Reply> {
-    let params = Params::parse(parts.uri.query(), &["consistency", "key_enc"])?;
+    let params = Params::parse(parts.uri.query(), &["consistency", "key_enc", "at"])?;
     let consistency = params.consistency()?;
     let must_match = tags(parts, IF_MATCH)?;
     let must_differ = tags(parts, IF_NONE_MATCH)?;
     let key = key_of(raw, params.keys_are_base64()?)?;
-    let found = frontend.service.get_content(ns, key, consistency).await?;
+    let found = match params.text("at")? {
+        None => frontend.service.get_content(ns, key, consistency).await?,
+        Some(id) => frontend
+            .service
+            .multi_get_at(ns, &[key.into()], id)
+            .await?
+            .pop()
+            .flatten(),
+    };
     let is_document = found.as_ref().is_some_and(|found| found.is_document);
     let entry = found.map(|found| found.entry);
     let version = entry.as_ref().map(|e| e.version.0);
@@ -184,6 +192,18 @@ pub(crate) fn accepts(parts: &Parts, media_type: &str) -> bool {
             .is_some_and(|t| t.eq_ignore_ascii_case(media_type));
         is_listed && !parts.any(is_refusal)
     })
+}
+
+/// Returns whether `Prefer` lists a hint.
+pub(crate) fn prefers(parts: &Parts, hint: &str) -> bool {
+    let lists = parts
+        .headers
+        .get_all(PREFER)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    lists
+        .flat_map(|list| list.split(','))
+        .any(|item| item.trim().eq_ignore_ascii_case(hint))
 }
 
 /// Returns whether a media type parameter is `q=0`, which means "not acceptable".

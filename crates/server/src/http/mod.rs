@@ -11,6 +11,7 @@ mod batch;
 mod batch_body;
 pub mod body;
 mod caller;
+pub(crate) mod calls;
 mod cluster;
 pub(crate) mod coding;
 mod command;
@@ -55,6 +56,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cluster::Cluster;
 use crate::http::body::{Received, ReplyBody, Upload, drain, receive};
+use crate::http::calls::Calls;
 use crate::http::cors::AllowedOrigins;
 use crate::telemetry::metrics::Metrics;
 
@@ -67,6 +69,7 @@ pub struct HttpFrontend {
     /// The node, if the server is part of a cluster.
     pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) calls: Calls,
     pub(crate) body_timeout: Duration,
     pub(crate) slow_request: Duration,
     /// The server is meant to be reachable from this machine only.

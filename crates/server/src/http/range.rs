@@ -1,6 +1,6 @@
 //! Ranges over HTTP: a JSON page, or a stream of lines.
 
-use firn_api::http::{KV_CONSISTENCY, KV_CURSOR, NDJSON};
+use firn_api::http::{KV_CONSISTENCY, KV_CURSOR, NDJSON, PREFER_LAST_PAGE, PREFER_NO_WATCH_TOKEN};
 use firn_service::error::{Error, Result};
 use firn_service::request::scan::RangeQuery;
 use http::header::{ACCEPT, CONTENT_TYPE, VARY};
@@ -10,7 +10,21 @@ use http::{HeaderValue, Method, StatusCode};
 use crate::http::body::{JsonSink, ReplyBody, push_summary};
 use crate::http::query::Params;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
-use crate::http::{Reply, RequestHandler, empty, json_bytes, kv, written};
+use crate::http::{Reply, RequestHandler, empty, json, json_bytes, kv, written};
+
+/// `POST`: takes a snapshot of a namespace.
+pub(crate) async fn create_snapshot(
+    frontend: &RequestHandler,
+    ns: &str,
+    query: Option<&str>,
+) -> Result<Reply> {
+    Params::parse(query, &[])?;
+    let id = frontend.service.create_snapshot(ns).await?;
+    Ok(json(
+        StatusCode::CREATED,
+        &serde_json::json!({ "snapshot": id }),
+    ))
+}
 
 /// `DELETE` of a snapshot.
 pub(crate) async fn release(
@@ -36,6 +50,7 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         "keys_only",
         "count_only",
         "snapshot",
+        "at",
         "fingerprint",
         "parts",
         "cursor",
@@ -66,6 +81,9 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         cursor,
         consistency,
         snapshot: params.flag("snapshot")?,
+        at: params.text("at")?.map(str::to_owned),
+        declines_watch_token: kv::prefers(parts, PREFER_NO_WATCH_TOKEN),
+        is_last_page: kv::prefers(parts, PREFER_LAST_PAGE),
         count_only: params.flag("count_only")?,
         fingerprint: params.flag("fingerprint")?,
     };

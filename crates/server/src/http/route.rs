@@ -29,6 +29,9 @@ pub(crate) enum Target<'a> {
     Watch {
         ns: Option<&'a str>,
     },
+    Snapshots {
+        ns: Option<&'a str>,
+    },
     Snapshot {
         id: &'a str,
     },
@@ -184,6 +187,7 @@ impl<'a> Target<'a> {
             "batch" => Self::Batch { ns },
             "mget" => Self::Mget { ns },
             "command" => Self::Command { ns },
+            "snapshots" => Self::Snapshots { ns },
             "watch" => Self::Watch { ns },
             _ => Self::Key {
                 ns,
@@ -209,6 +213,7 @@ impl<'a> Target<'a> {
             Self::Compact => &[Method::GET, Method::HEAD, Method::POST, Method::DELETE],
             Self::Batch { .. }
             | Self::Mget { .. }
+            | Self::Snapshots { .. }
             | Self::Command { .. }
             | Self::Flush
             | Self::Checkpoint
@@ -253,7 +258,9 @@ impl<'a> Target<'a> {
                 Requirement::Authenticated
             }
             Self::Key { .. } if writes => Requirement::Keys(WRITE),
-            Self::Key { .. } | Self::Mget { .. } => Requirement::Keys(READ),
+            Self::Key { .. } | Self::Mget { .. } | Self::Snapshots { .. } => {
+                Requirement::Keys(READ)
+            }
             Self::Range { .. } if writes => Requirement::Range(Right::Write),
             Self::Range { .. } | Self::Watch { .. } => Requirement::Range(Right::Read),
             Self::Batch { .. } => Requirement::Keys(WRITE),
@@ -292,6 +299,7 @@ impl<'a> Target<'a> {
             Self::Key { .. } => "get",
             Self::Range { .. } if *method == Method::DELETE => "delete_range",
             Self::Range { .. } => "range",
+            Self::Snapshots { .. } => "snapshot",
             Self::Snapshot { .. } => "release_snapshot",
             Self::Batch { .. } => "batch",
             Self::Mget { .. } => "mget",

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | at the start, and each `heartbeat` without changes | `{"progress":12}` | a comment and `id: 12` without data: sets `Last-Event-ID`, fires no event |
 //! | shards are down, or are back | the same, with any `unreachable_shards` | `event: progress`, that data |
+//! | with `Prefer: time`, each `heartbeat` | the same, with `time_ms` | `event: progress`, that data |
 //! | the server stops | `{"end":true,"progress":12}` | `event: end`, the same data |
 //! | the feed failed | `{"error":{..problem..}}` | `event: failed`, the same data |
 //!
@@ -19,7 +20,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{NDJSON, SSE};
+use firn_api::http::{NDJSON, PREFER_TIME, PREFERENCE_APPLIED, SSE};
 use firn_api::text::{self, Enc};
 use firn_engine::Change;
 use firn_replica::tasks;
@@ -84,6 +85,7 @@ pub(crate) async fn get(
     }
     let heartbeat = Heartbeat::every(params.parsed("heartbeat", firn_api::duration::parse)?)?;
     let sse = kv::accepts(parts, SSE);
+    let wants_time = kv::prefers(parts, PREFER_TIME);
     let client = WatchClient::default();
     let renderer = Renderer {
         long_values: VecDeque::new(),
@@ -91,6 +93,8 @@ pub(crate) async fn get(
         out: if sse { SSE_BEGIN.to_vec() } else { Vec::new() },
         reservations: Reservations::default(),
         sse,
+        wants_time,
+        is_within_batch: false,
         had_unreachable_shards: false,
         enc: params.enc()?,
         keys_only: params.flag("keys_only")?,
@@ -111,6 +115,9 @@ pub(crate) async fn get(
     let headers = reply.headers_mut();
     headers.insert(CONTENT_TYPE, kind);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    if wants_time {
+        headers.insert(PREFERENCE_APPLIED, HeaderValue::from_static(PREFER_TIME));
+    }
     // Otherwise nginx buffers several kilobytes before it forwards any line.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(reply)
@@ -165,6 +172,9 @@ struct Renderer {
     reservations: Reservations,
     client: WatchClient,
     sse: bool,
+    wants_time: bool,
+    /// Whether the last change has announced more of its batch.
+    is_within_batch: bool,
     /// Whether the last progress report named any.
     had_unreachable_shards: bool,
     enc: Enc,
@@ -202,6 +212,9 @@ impl Renderer {
     fn members_of(&mut self, progress: Progress<'_>) {
         self.number("\"progress\":", progress.version);
         self.text(",\"token\":", progress.token);
+        if let Some(time_ms) = progress.time_ms.filter(|_| !self.is_within_batch) {
+            self.number(",\"time_ms\":", time_ms);
+        }
         if !progress.unreachable.is_empty() {
             self.push(",\"unreachable_shards\":");
             self.push(&serde_json::json!(progress.unreachable).to_string());
@@ -303,6 +316,7 @@ impl Sink for Renderer {
     }
 
     fn change(&mut self, change: ChangeRef<'_>) -> Result<()> {
+        self.is_within_batch = change.more;
         let before = self.out.len();
         if self.render(&change).is_err() {
             self.out.truncate(before);
@@ -324,10 +338,14 @@ impl Sink for Renderer {
 impl StreamEncoder for Renderer {
     type Chunk = Bytes;
 
+    fn wants_time(&self) -> bool {
+        self.wants_time
+    }
+
     fn progress(&mut self, progress: Progress<'_>) {
         let has_unreachable = !progress.unreachable.is_empty();
         let had_unreachable = std::mem::replace(&mut self.had_unreachable_shards, has_unreachable);
-        if self.sse && (has_unreachable || had_unreachable) {
+        if self.sse && (has_unreachable || had_unreachable || progress.time_ms.is_some()) {
             self.push("event: progress\n");
             self.id(progress.version, progress.token);
             self.push("\ndata: {");

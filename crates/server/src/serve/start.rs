@@ -23,31 +23,30 @@ use crate::cluster::guard::{beacon, original, standby};
 use crate::cluster::{self, Cluster, NetworkBuilder, agreement, discovery};
 use crate::config::Config;
 use crate::config::listen::ListenerApi;
-use crate::credentials;
 use crate::dialect::DialectHandler;
+use crate::http::calls::Calls;
 use crate::http::cors::AllowedOrigins;
 use crate::http::{HttpFrontend, problem};
 use crate::net::bind_policy;
 use crate::net::handshake::{self, Handshake};
 use crate::net::listen::max_connections;
 use crate::net::socket::Socket;
-use crate::resp;
-use crate::serve::Server;
 use crate::serve::accept::{ConnectionThreads, HttpListener, connection_runtime};
 use crate::serve::bind::bind_socket;
 use crate::serve::dir_guard::DirGuard;
 use crate::serve::early_http::EarlyHttp;
 use crate::serve::error::{ServeError, misconfigured};
-use crate::serve::join;
 use crate::serve::node::{
     certificates, check_standalone, engine_options, fit_to_machine, os_env, settle_standalone,
     shard_data_warning, start_node,
 };
+use crate::serve::{Server, join};
 use crate::task_health::TaskHealth;
 use crate::tasks::{self, record_run};
 use crate::telemetry::data_disk::DataDisk;
 use crate::telemetry::logging::LogEvents;
 use crate::telemetry::metrics::Metrics;
+use crate::{credentials, resp};
 
 impl Server {
     /// Opens the database and starts listening. During a long recovery, the HTTP address already answers
@@ -315,6 +314,7 @@ async fn open_store(
         start_node_tasks(&env, config, cluster, &core, &tasks).await?;
     }
     let frontend = Arc::new(HttpFrontend {
+        calls: Calls::new(&core),
         core: core.clone(),
         cluster: cluster.clone(),
         metrics,

@@ -6,7 +6,8 @@ use std::ops::Bound;
 
 use firn_api::code::Code;
 use firn_api::cursor;
-use firn_api::limits::Limits;
+use firn_api::limits::{DEFAULT_PAGE_ENTRIES, Limits};
+use firn_shard::scan::snapshot::PositionNeed;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
 use firn_store::limits;
@@ -37,6 +38,12 @@ pub struct RangeQuery {
     pub consistency: Consistency,
     /// Whether all pages come from one snapshot.
     pub snapshot: bool,
+    /// The ID of a snapshot of the namespace to read from. Excludes `snapshot`.
+    pub at: Option<String>,
+    /// Whether the client will not use the watch token of its snapshot.
+    pub declines_watch_token: bool,
+    /// Whether the client wants no entry beyond `limit`, and so no cursor once that is reached.
+    pub is_last_page: bool,
     /// Whether the entries are only counted. The limits of a page do not apply then.
     pub count_only: bool,
     /// Whether to compute the [fingerprint](firn_store::fingerprint) of what the scan covers.
@@ -54,6 +61,18 @@ impl RangeQuery {
             start: self.range.start.as_deref(),
             end: self.range.end.as_deref(),
             reverse: self.reverse,
+        }
+    }
+
+    /// Few clients watch a range of which they read only some entries, but older ones cannot say so.
+    pub(super) fn position_need(&self, limits: &Limits) -> PositionNeed {
+        let full_page = DEFAULT_PAGE_ENTRIES.min(limits.page_entries);
+        if self.declines_watch_token {
+            PositionNeed::Unneeded
+        } else if self.limit.is_some_and(|limit| limit < full_page) {
+            PositionNeed::Optional
+        } else {
+            PositionNeed::Needed
         }
     }
 
@@ -78,6 +97,9 @@ impl RangeQuery {
             return Err(Error::invalid(
                 "count_only excludes max_bytes; bound the count with limit",
             ));
+        }
+        if self.snapshot && self.at.is_some() {
+            return Err(Error::invalid("snapshot and at exclude each other"));
         }
         let (mut start, mut end) = self.range.bounds();
         let Some(mut position) = self.cursor.as_deref() else {

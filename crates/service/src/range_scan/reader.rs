@@ -142,11 +142,18 @@ impl RangeReader {
         self.store.scope_of(caller, &query.namespace)?;
         let (bounds, snapshot_id) = query.resolve(self.store.limits())?;
         let mut scan = RangeScan::new(&self.store, query, bounds, sink);
+        if let Some(id) = &scan.query.at {
+            let request = self.permitted_request(caller, &scan, is_page)?;
+            let snapshot = self.snapshots.named(caller.name(), id)?;
+            scan.source = Source::fetched(VecDeque::new(), Some(snapshot.source(&request)));
+            return Ok(scan);
+        }
         if scan.query.snapshot {
+            let need = scan.query.position_need(self.store.limits());
             let request = self.permitted_request(caller, &scan, is_page)?;
             let snapshot = self
                 .snapshots
-                .open(caller.name(), snapshot_id, &request)
+                .open(caller.name(), snapshot_id, &request, need)
                 .await?;
             scan.source = Source::fetched(VecDeque::new(), Some(snapshot.source(&request)));
             scan.snapshot = Some(snapshot);

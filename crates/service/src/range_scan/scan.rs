@@ -329,12 +329,14 @@ impl<S: Sink> RangeScan<S> {
         if self.query.count_only {
             return Ok(());
         }
+        let is_satisfied = self.query.is_last_page && self.entries_left == 0;
+        let has_next_page = self.has_more && !is_satisfied;
         match &self.snapshot {
-            Some(snapshot) if self.has_more => snapshot.keep()?,
+            Some(snapshot) if has_next_page => snapshot.keep()?,
             Some(snapshot) => snapshot.finish(),
             None => {}
         }
-        if self.has_more {
+        if has_next_page {
             self.next_cursor = self.cursor();
         }
         Ok(())

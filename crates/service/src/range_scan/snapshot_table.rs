@@ -11,7 +11,6 @@ use firn_store::error::{Error, RETRY_LATER_MS, Result};
 
 const MAX_IDLE: Duration = Duration::from_secs(60);
 const MAX_IDLE_WHEN_FINISHED: Duration = Duration::from_secs(10);
-const MAX_AGE: Duration = Duration::from_secs(3_600);
 const MAX_PER_USER: usize = 256;
 const MAX_PER_NODE: usize = 1_024;
 
@@ -20,7 +19,6 @@ pub(super) struct Slot<T> {
     pub(super) snapshot: T,
     pub(super) is_finished: bool,
     user: String,
-    created_at: Duration,
     used_at: Duration,
 }
 
@@ -31,7 +29,7 @@ impl<T> Slot<T> {
         } else {
             MAX_IDLE
         };
-        now < self.used_at + max_idle && now < self.created_at + MAX_AGE
+        now < self.used_at + max_idle
     }
 }
 
@@ -65,7 +63,6 @@ impl<T> SnapshotTable<T> {
             snapshot,
             is_finished: false,
             user: user.to_owned(),
-            created_at: now,
             used_at: now,
         };
         self.0.insert(number, slot);
@@ -104,8 +101,8 @@ impl<T> SnapshotTable<T> {
             return Ok(slot);
         }
         Err(expired(&format!(
-            "it was released, read to its end, unused for {MAX_IDLE:?} or older than {MAX_AGE:?}, or it belongs to \
-             another user, or its node has restarted"
+            "it was released, read to its end or unused for {MAX_IDLE:?}, or it belongs to another user, or its node \
+             has restarted"
         )))
     }
 
@@ -120,7 +117,9 @@ impl<T> SnapshotTable<T> {
 
 /// The error for a cursor whose snapshot is gone.
 pub(super) fn expired(cause: &str) -> Error {
-    let detail = format!("the snapshot is gone: {cause}; read the range again without a cursor");
+    let detail = format!(
+        "the snapshot is gone: {cause}; read again from the start, without the cursor or the ID"
+    );
     Error::new(Code::SnapshotExpired, detail)
 }
 
@@ -151,13 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_in_use_ends_at_its_age_limit() {
+    fn a_snapshot_lives_as_long_as_it_is_used() {
         let mut table = SnapshotTable::default();
         table.insert(1, "ada", (), START).unwrap();
         let mut now = START;
-        while now <= MAX_AGE && table.renew(1, "ada", now).is_ok() {
+        for _ in 0..1_000 {
             now += MAX_IDLE / 2;
+            table.renew(1, "ada", now).unwrap();
         }
-        assert_eq!(now, MAX_AGE);
+        assert!(table.renew(1, "ada", now + MAX_IDLE).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Snapshots that serve several pages.
+//! Snapshots that serve several requests: the pages of a range, or any reads of a namespace.
 //!
 //! The node that serves the first page is the *holder*. It enters the snapshot in its table only when it gives out a
 //! cursor, so a range of one page keeps nothing. The cursor names the holder, and other nodes fetch entries from it.
@@ -16,7 +16,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_redis::wire::chunk::Chunk;
+use firn_redis::kv_view::collections::Detail;
+use firn_redis::wire::chunk::{Chunk, KeyValue};
+use firn_replica::shard::Span;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire::Wire;
 use firn_replica::{NodeId, tasks, wire_enum, wire_struct};
@@ -24,11 +26,12 @@ use firn_shard::members::Members;
 use firn_shard::rpc::Rpc;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_shard::scan::Scanner;
-use firn_shard::scan::range::{ChunkSource, ShardedScan};
+use firn_shard::scan::range::{ChunkSource, ScanReader, ShardedScan};
 use firn_shard::scan::read::{Portion, Selection};
-use firn_shard::scan::snapshot::RangeSnapshot;
+use firn_shard::scan::snapshot::{PositionNeed, RangeSnapshot};
 use firn_shard::{ShardId, Shards};
 use firn_store::Store;
+use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -184,6 +187,7 @@ impl Snapshots {
         user: &'a str,
         id: Option<SnapshotId>,
         scan: &'a ShardedScan,
+        need: PositionNeed,
     ) -> BoxFuture<'a, Result<Arc<OpenSnapshot>>> {
         Box::pin(async move {
             let (id, new, watch_token) = if let Some(id) = id {
@@ -192,7 +196,7 @@ impl Snapshots {
             } else {
                 let snapshot = self
                     .scanner
-                    .take_snapshot(&scan.namespace, &scan.span, scan.consistency)
+                    .take_snapshot(&scan.namespace, &scan.span, scan.consistency, need)
                     .await?;
                 let watch_token = snapshot.watch_token();
                 let id = self.own_id(self.store.random());
@@ -207,6 +211,50 @@ impl Snapshots {
                 runtime: Handle::current(),
             }))
         })
+    }
+
+    /// Takes and keeps a snapshot of a whole namespace, and returns its ID.
+    pub(crate) async fn create(self: &Arc<Self>, user: &str, namespace: &str) -> Result<String> {
+        let all = Span::new(&[], None);
+        let level = Consistency::Linearizable;
+        let snapshot = self
+            .scanner
+            .take_snapshot(namespace, &all, level, PositionNeed::Unneeded)
+            .await?;
+        let id = self.own_id(self.store.random());
+        self.insert(id, user, Arc::new(snapshot), &Handle::current())?;
+        Ok(id.to_string())
+    }
+
+    /// Refers to a snapshot by its ID. Only a read finds out whether it exists.
+    pub(crate) fn named(self: &Arc<Self>, user: &str, id: &str) -> Result<Arc<OpenSnapshot>> {
+        let invalid =
+            || Error::invalid("at is not the ID of a snapshot: get one from POST /v1/snapshots");
+        Ok(Arc::new(OpenSnapshot {
+            id: SnapshotId::parse(id).ok_or_else(invalid)?,
+            watch_token: String::new(),
+            new: None,
+            user: user.to_owned(),
+            snapshots: Arc::clone(self),
+            runtime: Handle::current(),
+        }))
+    }
+
+    fn insert(
+        self: &Arc<Self>,
+        id: SnapshotId,
+        user: &str,
+        snapshot: Arc<RangeSnapshot>,
+        runtime: &Handle,
+    ) -> Result<()> {
+        let now = self.store.clock().monotonic();
+        let mut state = self.state.lock();
+        state.table.insert(id.number, user, snapshot, now)?;
+        if !state.is_swept {
+            state.is_swept = true;
+            tasks::spawn_on(runtime, sweep(Arc::downgrade(self)));
+        }
+        Ok(())
     }
 
     /// Releases a snapshot of `user`, if there is one with this ID.
@@ -300,9 +348,9 @@ async fn sweep(snapshots: Weak<Snapshots>) {
     }
 }
 
-/// One page's use of a snapshot.
+/// One request's use of a snapshot.
 #[derive(Debug)]
-pub(super) struct OpenSnapshot {
+pub(crate) struct OpenSnapshot {
     pub(super) id: SnapshotId,
     pub(super) watch_token: String,
     /// Set for the first page.
@@ -322,6 +370,32 @@ impl OpenSnapshot {
         })
     }
 
+    /// Reads one key. Of a large collection, it fetches only the first part. The caller has checked permissions.
+    pub(crate) async fn get(
+        self: &Arc<Self>,
+        namespace: &str,
+        key: &[u8],
+    ) -> Result<Option<KeyValue>> {
+        let scan = ShardedScan {
+            namespace: namespace.to_owned(),
+            span: Span::of_key(key),
+            reverse: false,
+            detail: Detail::Parts,
+            limit: None,
+            max_bytes: None,
+            consistency: Consistency::Linearizable,
+            is_page: true,
+            reader: ScanReader::Client,
+        };
+        let chunk = self.source(&scan).next().await?.unwrap_or_default();
+        Ok(chunk.read(&mut 0)?.map(|entry| KeyValue {
+            value: entry.value.unwrap_or_default().to_vec(),
+            kind: entry.kind.map(str::to_owned),
+            version: entry.version,
+            expires_at_ms: entry.expires_at_ms,
+        }))
+    }
+
     pub(super) fn is_first_page(&self) -> bool {
         self.new.is_some()
     }
@@ -334,16 +408,8 @@ impl OpenSnapshot {
         let Some(snapshot) = self.new.clone() else {
             return Ok(());
         };
-        let now = self.snapshots.store.clock().monotonic();
-        let mut state = self.snapshots.state.lock();
-        state
-            .table
-            .insert(self.id.number, &self.user, snapshot, now)?;
-        if !state.is_swept {
-            state.is_swept = true;
-            tasks::spawn_on(&self.runtime, sweep(Arc::downgrade(&self.snapshots)));
-        }
-        Ok(())
+        self.snapshots
+            .insert(self.id, &self.user, snapshot, &self.runtime)
     }
 
     /// Ends the last page.

@@ -13,6 +13,7 @@ use firn_redis::kv_view::collections::{require_content, wrong_type};
 pub use firn_redis::kv_view::content::Content;
 use firn_redis::kv_view::content::{content_of, get_content};
 use firn_redis::wire::chunk::KeyValue;
+use firn_replica::transport::BoxFuture;
 use firn_store::access::Right;
 use firn_store::backend::Consistency;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
@@ -20,8 +21,7 @@ use firn_store::backend::cold::{Depth, read_overlapped, try_read};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::idempotency::IdempotencyKey;
-use firn_store::limits;
-use firn_store::limits::check_reply_bytes;
+use firn_store::limits::{self, check_reply_bytes};
 use firn_store::store::overdue::{FirstDeadline, MAX_EXPIRY_WAIT};
 
 use crate::service::{Core, Service};
@@ -165,15 +165,7 @@ impl Service {
         keys: Vec<Vec<u8>>,
         consistency: Consistency,
     ) -> Result<Vec<(Vec<u8>, Option<Content>)>> {
-        let code = Code::LimitExceeded;
-        let max = self.store().limits().mget_keys;
-        limits::within(code, "limits.mget_keys", max, keys.len() as u64)?;
-        let scope = self.store().scope_of(self.caller(), namespace)?;
-        for (index, key) in keys.iter().enumerate() {
-            let allowed =
-                limits::key(self.store().limits(), key).and_then(|()| scope.need(Right::Read, key));
-            allowed.map_err(|e| e.at(index))?;
-        }
+        self.check_multi_get(namespace, &keys)?;
         let keys = Arc::new(keys);
         let entries = 'read: {
             if !self.store().is_sharded() {
@@ -205,6 +197,52 @@ impl Service {
             .into_iter()
             .zip(entries)
             .collect())
+    }
+
+    /// Like [`Service::multi_get`], from the snapshot that [`Service::create_snapshot`] has named `id`.
+    ///
+    /// # Errors
+    /// As [`Service::multi_get`]; `snapshot_expired`.
+    pub fn multi_get_at<'a>(
+        &'a self,
+        namespace: &'a str,
+        keys: &'a [Vec<u8>],
+        id: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Option<Content>>>> {
+        Box::pin(async move {
+            self.check_multi_get(namespace, keys)?;
+            let snapshot = self
+                .inner
+                .range_reader
+                .snapshots
+                .named(self.caller().name(), id)?;
+            let mut entries = Vec::with_capacity(keys.len());
+            let mut bytes = 0;
+            for (index, key) in keys.iter().enumerate() {
+                let found = snapshot.get(namespace, key).await?;
+                bytes += found.as_ref().map_or(0, |it| key.len() + it.value.len()) as u64;
+                // One value may exceed the limit of a body, as in a get.
+                if keys.len() > 1 {
+                    check_reply_bytes(self.store().limits(), bytes)?;
+                }
+                let content = found.map(fetched_content).transpose();
+                entries.push(content.map_err(|error| error.at(index))?);
+            }
+            Ok(entries)
+        })
+    }
+
+    fn check_multi_get(&self, namespace: &str, keys: &[Vec<u8>]) -> Result<()> {
+        let code = Code::LimitExceeded;
+        let max = self.store().limits().mget_keys;
+        limits::within(code, "limits.mget_keys", max, keys.len() as u64)?;
+        let scope = self.store().scope_of(self.caller(), namespace)?;
+        for (index, key) in keys.iter().enumerate() {
+            let allowed =
+                limits::key(self.store().limits(), key).and_then(|()| scope.need(Right::Read, key));
+            allowed.map_err(|e| e.at(index))?;
+        }
+        Ok(())
     }
 
     /// Whether each key exists, with a value of any type. Checks no permission.

@@ -12,3 +12,4 @@ pub mod scan;
 pub mod users;
 pub mod watch;
 pub(crate) mod watch_stream;
+mod watch_time;

@@ -1,6 +1,7 @@
 //! Range scans: pages, cursors and streams.
 
 use firn_replica::transport::BoxFuture;
+use firn_store::access::Right;
 use firn_store::error::Result;
 
 pub use crate::range_scan::{RangeQuery, RangeScan, Sink};
@@ -14,6 +15,20 @@ impl Core {
 }
 
 impl Service {
+    /// Takes a snapshot of a namespace for the caller, and returns its ID. Each read of it checks its own permissions.
+    ///
+    /// # Errors
+    /// The caller may read no key of it; namespace not found; a shard of it is down; too many snapshots.
+    pub fn create_snapshot<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            let scope = self.store().scope_of(self.caller(), namespace)?;
+            let any_readable = scope.prefixes(Right::Read).pop().unwrap_or_default();
+            scope.need(Right::Read, &any_readable)?;
+            let snapshots = &self.inner.range_reader.snapshots;
+            snapshots.create(self.caller().name(), namespace).await
+        })
+    }
+
     /// Frees a snapshot of the caller before it expires. Any other ID has no effect.
     pub fn release_snapshot<'a>(&'a self, id: &'a str) -> BoxFuture<'a, ()> {
         let snapshots = &self.inner.range_reader.snapshots;

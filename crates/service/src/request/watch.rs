@@ -39,6 +39,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::request::watch_time::TimeReports;
 use crate::service::{Core, Service};
 
 /// The parameters of a watch.
@@ -54,6 +55,9 @@ pub struct WatchQuery {
 
 /// Size of a chunk in bytes, unless a single change is larger. One more chunk may be queued for the client.
 pub const CHUNK_BYTES: usize = 64 << 10;
+
+/// How long a report of the time may hold up a watch, to learn what the cluster has acknowledged.
+const MAX_BARRIER_WAIT: Duration = Duration::from_secs(1);
 
 /// Interval between progress events while nothing changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -327,6 +331,24 @@ impl<S: Sink> Feed<S> {
         self.progress
     }
 
+    /// Makes the next [`Feed::fill`] that catches up deliver all writes that are acknowledged by now. Returns `false` if
+    /// the cluster does not answer.
+    async fn aim_at_present(&mut self) -> bool {
+        let barrier = Box::pin(self.core.store().metadata_barrier());
+        if !matches!(
+            tokio::time::timeout(MAX_BARRIER_WAIT, barrier).await,
+            Ok(Ok(()))
+        ) {
+            return false;
+        }
+        // The index may be behind the log, so the feed reads the rest by itself.
+        if self.batch.is_none() {
+            self.follow_index();
+        }
+        self.subscription = None;
+        true
+    }
+
     /// Subscribes a feed that has caught up to the index. Returns `false` if it has fallen behind again.
     fn subscribe(&mut self, runtime: &Handle) -> bool {
         if self.subscription.is_none() {
@@ -372,7 +394,11 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
     let mut last_sent = Instant::now();
     let mut cut_off = cut_off(&core.store().backend);
     feed.memory = Memory::Counted;
+    let mut times = TimeReports::new(feed.sink.wants_time(), heartbeat);
     loop {
+        if times.begin(core.store()) && !feed.aim_at_present().await {
+            times.postpone();
+        }
         let runtime = Handle::current();
         // The semaphore is never closed.
         let permit = core.store().watches.polling.acquire().await;
@@ -419,6 +445,11 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
             send(&mut feed, chunks).await;
             return None;
         }
+        if caught_up && let Some(time_ms) = times.finish() {
+            let mut progress = Progress::from(feed.progress);
+            progress.time_ms = Some(time_ms);
+            feed.sink.progress(progress);
+        }
         // Skipping filtered-out batches can take long, so keep sending heartbeats.
         if !caught_up && !has_ended && last_sent.elapsed() >= heartbeat {
             feed.sink.progress(feed.progress.into());
@@ -458,6 +489,7 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
         feed.watch.set_idle(true);
         tokio::select! {
             () = feed.changed() => {}
+            () = times.due() => {}
             error = &mut cut_off => {
                 let progress = feed.latest_progress();
                 feed.sink.progress(progress.into());

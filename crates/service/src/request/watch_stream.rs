@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::request::watch::{CHUNK_BYTES, Feed, Heartbeat, WatchQuery, stream_changes};
+use crate::request::watch_time::TimeReports;
 use crate::service::{Core, Service};
 
 /// A watch of a store with or without shards.
@@ -166,11 +167,15 @@ async fn stream_shards<S: StreamEncoder>(
     Heartbeat(heartbeat): Heartbeat,
     chunks: &mpsc::Sender<S::Chunk>,
 ) -> Option<usize> {
-    let mut reported_unreachable = report(&mut feed, S::progress);
+    let mut reported_unreachable = report(&mut feed, None, S::progress);
     send(&mut feed.sink, chunks).await?;
     let mut last_sent = Instant::now();
     let mut cut_off = cut_off(&core.store().backend);
+    let mut times = TimeReports::new(feed.sink.wants_time(), heartbeat);
     let failure = loop {
+        if times.begin(core.store()) {
+            feed.begin_catching_up(true);
+        }
         let generation = core.store().access().generation();
         let filled = feed.permit.renew(core.store().access());
         let is_waiting = match filled.and_then(|()| feed.fill(CHUNK_BYTES)) {
@@ -179,8 +184,12 @@ async fn stream_shards<S: StreamEncoder>(
         };
         let unreachable_at = feed.next_unreachable_at();
         let is_idle = last_sent.elapsed() >= heartbeat && feed.sink.waiting_bytes() == 0;
-        if is_idle || feed.unreachable() != reported_unreachable {
-            reported_unreachable = report(&mut feed, S::progress);
+        let mut time_ms = None;
+        if is_waiting && feed.has_caught_up() {
+            time_ms = times.finish().filter(|_| !feed.lacks_a_shard());
+        }
+        if is_idle || time_ms.is_some() || feed.unreachable() != reported_unreachable {
+            reported_unreachable = report(&mut feed, time_ms, S::progress);
         }
         if send(&mut feed.sink, chunks).await? > 0 {
             last_sent = Instant::now();
@@ -201,13 +210,14 @@ async fn stream_shards<S: StreamEncoder>(
                 break Some(error);
             },
             () = core.store().access().changed_since(generation) => {}
+            () = times.due() => {}
             () = sleep_until(next_report) => {}
         }
     };
     // A client of a node that leaves the store resumes on another one.
     match failure.filter(|_| !core.store().is_draining() && !core.store().is_retired()) {
         Some(error) => feed.sink.failed(core.store().explain_closed(error)),
-        None => drop(report(&mut feed, S::end)),
+        None => drop(report(&mut feed, None, S::end)),
     }
     send(&mut feed.sink, chunks).await
 }
@@ -223,6 +233,7 @@ async fn read_own_shard<S: Sink>(feed: &mut ShardFeed<S>) -> Result<()> {
 /// Encodes the progress, and returns the shards that it names as unreachable.
 fn report<S: StreamEncoder>(
     feed: &mut ShardFeed<S>,
+    time_ms: Option<u64>,
     encode: fn(&mut S, Progress<'_>),
 ) -> Vec<ShardId> {
     let token = feed.token();
@@ -231,6 +242,7 @@ fn report<S: StreamEncoder>(
         version: feed.progress(),
         token: Some(&token),
         unreachable: &unreachable,
+        time_ms,
     };
     encode(&mut feed.sink, progress);
     unreachable

@@ -57,11 +57,16 @@ impl Rpc {
         })
     }
 
+    /// How long a shard has been down.
+    pub(crate) fn down_time(&self, shard: ShardId) -> Option<Duration> {
+        let since = self.link(shard, |link| link.down_since)?;
+        Some(self.store.clock().monotonic().saturating_sub(since))
+    }
+
     /// How long a shard has been down, if that is longer than a request waits.
     pub(crate) fn outage_of(&self, shard: ShardId) -> Option<Duration> {
-        let since = self.link(shard, |link| link.down_since)?;
-        let outage = self.store.clock().monotonic().saturating_sub(since);
-        (outage >= self.members.request_timeout()).then_some(outage)
+        self.down_time(shard)
+            .filter(|time| *time >= self.members.request_timeout())
     }
 
     /// Whether any shard of the store has been down for longer than a request waits.

@@ -18,7 +18,7 @@ use crate::scan::mark::MAX_PINS;
 use crate::scan::pins::Pin;
 use crate::scan::read::{Portion, ReadCall};
 
-/// A range with more keys is assumed to have an overdue one, which costs an empty write.
+/// If a deadline of its namespace has come, a range with more keys is assumed to have it. That costs an empty write.
 const MAX_PROBED_KEYS: usize = 2_048;
 /// A node with more pins keeps no further one, so that other scans still find room.
 const MAX_KEPT_PINS: usize = MAX_PINS / 4 * 3;
@@ -41,6 +41,9 @@ impl Scanner {
         let Some(namespace) = find_namespace(&db, name)? else {
             return Ok(());
         };
+        if !db.may_expire_by(namespace.id(), time.0) {
+            return Ok(());
+        }
         let options = ScanOptions {
             keys_only: true,
             ..span.scan_options()

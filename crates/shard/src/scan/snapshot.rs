@@ -6,7 +6,7 @@
 //!    former owner.
 //! 2. **No key is in it that was due when it was requested.** Overdue keys expire before it is taken.
 //! 3. **Its position separates the changes that it has from all others.** Keys may move to any shard, so
-//!    the cut includes all of them. A shard that stays down and owns no key of the range costs only that position.
+//!    a position needs a cut of all of them. [`PositionNeed`] says how long that is worth waiting for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,13 +26,29 @@ use firn_store::backend::{Consistency, ScopedNamespace};
 use firn_store::error::{Error, Result};
 use firn_store::store::overdue::MAX_EXPIRY_WAIT;
 use firn_store::store::read::{CollectionSnapshot, SnapshotTime};
+use tokio::time::timeout;
 
 use crate::members::list::serving;
 use crate::routing::owners::Retry;
+use crate::rpc::outage::LeaderCall;
 use crate::scan::Scanner;
 use crate::scan::cut::PinnedState;
 use crate::scan::kept::{ExpireCall, KeepCall, PinPosition, ReadKeptCall};
 use crate::scan::read::{Portion, REPLY_BYTES, ReadCall, Selection, rest_after};
+
+/// An optional shard has the request timeout, divided by this, to answer.
+const OPTIONAL_WAIT_DIVISOR: u32 = 5;
+
+/// How much a reader needs the position of its snapshot. That decides on the shards that own none of its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PositionNeed {
+    /// They are not asked.
+    Unneeded,
+    /// They are left out unless all answer soon.
+    Optional,
+    /// They are left out only if one has been down for longer than a request waits.
+    Needed,
+}
 
 /// A range at one instant. Dropping it releases what it has pinned, on any node.
 #[derive(Debug)]
@@ -65,7 +81,7 @@ pub(crate) enum SnapshotPosition {
     /// The last version in a snapshot without shards.
     Version(SeqNo),
     Shards(StoreId, BTreeMap<ShardId, PinPosition>),
-    /// A shard was down.
+    /// A shard was left out.
     Unknown,
 }
 
@@ -96,6 +112,7 @@ impl Scanner {
         name: &'a str,
         span: &'a Span,
         level: Consistency,
+        need: PositionNeed,
     ) -> BoxFuture<'a, Result<RangeSnapshot>> {
         Box::pin(async move {
             if !self.store.is_sharded() {
@@ -110,7 +127,10 @@ impl Scanner {
                 .await?;
             let mut retry = Retry::new(&self.router);
             loop {
-                match self.try_sharded_snapshot(name, span, retry.deadline).await {
+                match self
+                    .try_sharded_snapshot(name, span, need, retry.deadline)
+                    .await
+                {
                     Ok(snapshot) => return Ok(snapshot),
                     Err(error) => retry.restart(self, error).await?,
                 }
@@ -138,19 +158,24 @@ impl Scanner {
         self: &Arc<Self>,
         name: &str,
         span: &Span,
+        need: PositionNeed,
         deadline: Duration,
     ) -> Result<RangeSnapshot> {
         let namespace = self.store.backend.namespace(name)?;
         let state = self.members.shard_state()?;
         let presumed = self.router.owners_of(&state, &namespace, span)?;
-        let (mut shards, down): (BTreeSet<_>, BTreeSet<_>) = serving(&self.members.shard_list()?)
-            .partition(|shard| self.rpc.outage_of(*shard).is_none());
-        shards.extend(presumed.spans().iter().map(|(_, shard)| *shard));
-
+        let mut shards: BTreeSet<_> = presumed.spans().iter().map(|(_, shard)| *shard).collect();
+        let others: Vec<_> = serving(&self.members.shard_list()?)
+            .filter(|shard| !shards.contains(shard))
+            .collect();
         let expire = ExpireCall {
             namespace: name.to_owned(),
             span: span.clone(),
         };
+        let has_others = self.should_pin(&others, need).await;
+        if has_others {
+            shards.extend(others);
+        }
         let mut calls = Vec::new();
         for &shard in &shards {
             calls.push(self.rpc.call_shard(shard, &expire));
@@ -170,7 +195,7 @@ impl Scanner {
         });
         let position = if has_all_shards {
             SnapshotPosition::Shards(state.identity.store, positions)
-        } else if down.is_empty() {
+        } else if has_others {
             // This node's catalog lacks a new shard.
             return Err(Error::wrong_shard());
         } else {
@@ -185,6 +210,27 @@ impl Scanner {
             data: Data::Sharded { pinned, owners },
             position,
         })
+    }
+
+    /// Whether a cut includes the shards that own none of its keys.
+    async fn should_pin(&self, others: &[ShardId], need: PositionNeed) -> bool {
+        match need {
+            PositionNeed::Unneeded => false,
+            PositionNeed::Needed => others
+                .iter()
+                .all(|shard| self.rpc.outage_of(*shard).is_none()),
+            PositionNeed::Optional => {
+                let limit = self.members.request_timeout() / OPTIONAL_WAIT_DIVISOR;
+                let mut calls = Vec::new();
+                for &shard in others {
+                    if self.rpc.down_time(shard).is_some_and(|time| time >= limit) {
+                        return false;
+                    }
+                    calls.push(self.rpc.call_shard(shard, &LeaderCall {}));
+                }
+                matches!(timeout(limit, try_join_all(calls)).await, Ok(Ok(_)))
+            }
+        }
     }
 
     async fn keep_pins(
@@ -332,6 +378,6 @@ fn sole_owners(pinned: &PinnedState, span: &Span) -> Option<SpanMap<ShardId>> {
 }
 
 fn other_range() -> Error {
-    let detail = "the snapshot of the cursor belongs to a different range or namespace";
+    let detail = "the snapshot belongs to a different range or namespace";
     Error::new(Code::InvalidCursor, detail)
 }

@@ -244,6 +244,11 @@ impl<S: Sink> ShardFeed<S> {
         unreachable.map(|(shard, _)| shard).collect()
     }
 
+    /// Whether the changes of a shard are delayed, because it is unreachable or they wait for memory.
+    pub fn lacks_a_shard(&self) -> bool {
+        self.serving().any(|(_, source)| source.is_unreachable())
+    }
+
     /// When a shard that is silent now will count as unreachable.
     pub fn next_unreachable_at(&self) -> Option<Instant> {
         let reachable = self
@@ -263,7 +268,7 @@ impl<S: Sink> ShardFeed<S> {
     /// After a [`ShardFeed::fill`] that has returned `true`: whether all those writes are delivered, except the ones
     /// that an unreachable shard has or holds up.
     pub fn has_caught_up(&self) -> bool {
-        let may_be_held = self.serving().any(|(_, source)| source.is_unreachable());
+        let may_be_held = self.lacks_a_shard();
         self.serving().all(|(shard, source)| {
             source.is_unreachable()
                 || if self.merge.streams[&shard].is_empty() {

@@ -113,8 +113,8 @@ impl Token {
     /// Parses the text form, or fails with an error for the client.
     pub fn decode(text: &str) -> Result<Self> {
         if text == UNAVAILABLE {
-            let detail = "a shard was down when the range was read, so no watch can continue it; read the range \
-                          again when all shards are up";
+            let detail = "a shard was down when the range was read, or the request declined a watch token, so no \
+                          watch can continue it; read the range again when all shards are up";
             return Err(Error::new(Code::VersionTooOld, detail));
         }
         let decode = || {

@@ -49,6 +49,8 @@ pub struct Progress<'a> {
     pub token: Option<&'a str>,
     /// The shards that do not answer, and whose changes are delayed.
     pub unreachable: &'a [ShardId],
+    /// Every write that was acknowledged before this time of the store was delivered. In Unix milliseconds.
+    pub time_ms: Option<u64>,
 }
 
 impl From<u64> for Progress<'_> {
@@ -57,6 +59,7 @@ impl From<u64> for Progress<'_> {
             version,
             token: None,
             unreachable: &[],
+            time_ms: None,
         }
     }
 }
@@ -92,6 +95,10 @@ pub trait Sink: Send + 'static {
 pub trait StreamEncoder: Sink {
     /// The unit that is sent to the client.
     type Chunk: Send + 'static;
+    /// Whether the client wants a [`Progress::time_ms`] at each heartbeat.
+    fn wants_time(&self) -> bool {
+        false
+    }
     /// Reports how far the changes were delivered.
     fn progress(&mut self, progress: Progress<'_>);
     /// Reports that, and that the server is shutting down.

@@ -84,6 +84,7 @@ impl Running {
             // Tests count versions and bytes, to which stored results would add.
             client: Client::builder(&address.to_string())
                 .idempotency_keys(false)
+                .retries(4)
                 .build()
                 .unwrap(),
             dialects: server.dialect_addrs(),

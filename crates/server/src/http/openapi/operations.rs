@@ -27,7 +27,7 @@ const KEY_REUSED: (u16, &str, &str) = (
     "The idempotency key belongs to a different request.",
     "Problem",
 );
-const READ: &[&str] = &["consistency", "key_enc", "If-Match", "If-None-Match"];
+const READ: &[&str] = &["consistency", "key_enc", "at", "If-Match", "If-None-Match"];
 const RANGE: &[&str] = &[
     "start",
     "end",
@@ -39,6 +39,7 @@ const RANGE: &[&str] = &[
     "keys_only",
     "count_only",
     "snapshot",
+    "at",
     "fingerprint",
     "parts",
     "cursor",
@@ -46,6 +47,7 @@ const RANGE: &[&str] = &[
     "key_enc",
     "consistency",
     "Accept",
+    "Prefer",
 ];
 
 /// Every operation. Data operations also exist under `/v1/ns/{ns}`, for other namespaces.
@@ -145,9 +147,17 @@ pub const OPERATIONS: &[Operation] = &[
         ],
     },
     Operation {
+        method: "post",
+        path: "/v1/snapshots",
+        summary: "Take a snapshot of the namespace, which gets and ranges can name in `at`.",
+        parameters: &[],
+        body: None,
+        replies: &[(201, "The ID of the snapshot.", "Snapshot")],
+    },
+    Operation {
         method: "delete",
         path: "/v1/snapshots/{snapshot}",
-        summary: "Release the snapshot of a range whose further pages are not needed.",
+        summary: "Release a snapshot that is no longer needed.",
         parameters: &[],
         body: None,
         replies: &[(204, "Released, or there was no such snapshot.", "")],
@@ -190,7 +200,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/mget",
         summary: "Read several keys from one snapshot.",
-        parameters: &["consistency", "enc"],
+        parameters: &["consistency", "enc", "at"],
         body: Some("Mget"),
         replies: &[
             (200, "An entry or null for each key.", "MgetReply"),
@@ -232,6 +242,7 @@ pub const OPERATIONS: &[Operation] = &[
             "enc",
             "key_enc",
             "Last-Event-ID",
+            "Prefer",
         ],
         body: None,
         replies: &[
@@ -883,7 +894,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "get",
         path: "/livez",
         summary: "Check liveness.",
-        parameters: &["verbose", "exclude"],
+        parameters: &["verbose", "exclude", "KV-Probe"],
         body: None,
         replies: &[(200, "The process is live.", "text")],
     },
@@ -927,6 +938,7 @@ pub(super) fn has_namespaced_route(path: &str) -> bool {
         "/v1/range",
         "/v1/batch",
         "/v1/mget",
+        "/v1/snapshots",
         "/v1/command",
         "/v1/watch",
     ]

@@ -145,6 +145,24 @@ pub const PARAMETERS: &[Parameter] = &[
         "Read all pages from [one snapshot](#snapshots), and return a `watch_token`. Set it for each page.",
     ),
     parameter(
+        "at",
+        "query",
+        "string",
+        "Read from the [snapshot](#snapshots) with this ID. Set it for each page.",
+    ),
+    parameter(
+        "Prefer",
+        "header",
+        "string",
+        "[Hints](#hints), separated by commas.",
+    ),
+    parameter(
+        "KV-Probe",
+        "header",
+        "string",
+        "The ID of a client whose [running requests](#slow-requests) the reply should list.",
+    ),
+    parameter(
         "fingerprint",
         "query",
         "boolean",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use firn_testkit::http::raw;
-use firn_testkit::server::{At, Fate, Store};
+use firn_testkit::server::{At, Fate, Store, basic};
 use firn_testkit::size::sized;
 use firn_testkit::wait::eventually;
 use serde_json::{Value, json};
@@ -288,4 +288,110 @@ async fn a_large_collection_comes_in_parts_and_a_batch_accepts_the_fingerprint()
             assert_eq!(reply.status, status, "{}", reply.text());
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_of_a_long_range_writes_only_for_a_deadline_of_its_namespace() {
+    const KEYS: usize = 2_100;
+    let store = Store::clusters(&[1], |_, _| ()).await;
+    let at = store.leader(0).await;
+    let ops = Vec::from_iter(
+        (0..KEYS).map(|key| json!({ "op": "put", "key": key.to_string(), "value": "" })),
+    );
+    let batch = json!({ "ops": ops }).to_string();
+    store
+        .send(at, "POST", "/v1/batch", &[], batch.as_bytes())
+        .await;
+    store.put(at, "later?ttl=1h", "").await;
+    let entries = async || {
+        let status = store.send(at, "GET", "/v1/cluster", &[], b"").await;
+        status.json()["last_index"].as_u64().unwrap()
+    };
+    let before = entries().await;
+    for _ in 0..40 {
+        page(&store, at, "limit=10").await;
+    }
+    assert!(entries().await - before < 20);
+
+    let other = store.send(at, "PUT", "/v1/ns/other", &[], b"").await;
+    assert_eq!(other.status, 201);
+    let db = store.core(at).store().engine().clone();
+    let may_expire = |name| db.may_expire_by(db.namespace(name).unwrap().id(), u64::MAX);
+    assert!(may_expire("default") && !may_expire("other"));
+    put_overdue(&store, at, "z").await;
+    assert_eq!(page(&store, at, "count_only").await["count"], KEYS + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn a_short_range_or_one_without_a_token_needs_no_unrelated_shard() {
+    let mut store = Store::split_at_m([1, 1]).await;
+    store.put((0, 0), "a", "1").await;
+    let hint = [("prefer", "no-watch-token")];
+    let reply = store
+        .send((0, 0), "GET", "/v1/range?snapshot&end=m", &hint, b"")
+        .await;
+    assert_eq!(reply.json()["watch_token"], "unavailable");
+    store.stop_shard(1).await;
+    assert_eq!(page(&store, (0, 0), "end=m&limit=10").await["count"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_named_snapshot_spans_shards_and_grants_nothing() {
+    let mut store = Store::split_at_m([1, 1]).await;
+    store.require_login().await;
+    store
+        .create_user("ada", &["read:default/a", "read:default/z"])
+        .await;
+    store.put((0, 0), "a", "1").await;
+    store.put((0, 0), "z", "1").await;
+    let login = basic("ada");
+    let ada = [("authorization", &*login)];
+    let created = store
+        .send((0, 0), "POST", "/v1/snapshots", &ada, b"")
+        .await
+        .json();
+    let id = created["snapshot"].as_str().unwrap();
+    for key in ["a", "z"] {
+        store.put((0, 0), key, "2").await;
+        let target = format!("/v1/keys/{key}?at={id}");
+        for at in store.running_nodes() {
+            assert_eq!(store.send(at, "GET", &target, &ada, b"").await.text(), "1");
+            store
+                .send(at, "GET", &target, &[], b"")
+                .await
+                .problem(410, "snapshot_expired");
+        }
+    }
+    for route in ["keys/b", "range"] {
+        let reply = store
+            .send((0, 0), "GET", &format!("/v1/{route}?at={id}"), &ada, b"")
+            .await;
+        reply.problem(403, "permission_denied");
+    }
+}
+
+/// Writes through one node, and watches through another.
+async fn check_times(store: &Store, writer: At, watcher: At) {
+    let mut lines = Lines::open(store, watcher, "heartbeat=100ms", "prefer: time\r\n").await;
+    for key in ["a", "z", "a"] {
+        store.put(writer, key, "1").await;
+        let written_ms = store.core(watcher).store().time_ms();
+        let mut changes = 0;
+        eventually("a heartbeat has a later time", async || {
+            let line = lines.line().await;
+            changes += usize::from(line["key"] == key);
+            line["time_ms"].as_u64() > Some(written_ms)
+        })
+        .await;
+        assert_eq!(changes, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn the_time_of_a_heartbeat_follows_all_earlier_writes() {
+    let store = Store::three_nodes().await;
+    check_times(&store, store.leader(0).await, store.follower(0).await).await;
+    check_times(&Store::split_at_m([1, 1]).await, (0, 0), (1, 0)).await;
 }

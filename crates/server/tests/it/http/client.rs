@@ -9,6 +9,7 @@ use firn_client::{
 };
 use firn_testkit::address::free_address;
 use firn_testkit::server::Running;
+use firn_testkit::wait::eventually;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -399,4 +400,30 @@ async fn an_event_says_its_type_and_whether_it_has_a_value() {
             assert_eq!((data_type, typed.has_value), expected);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_probe_lists_the_running_requests_of_its_client() {
+    let server = Running::start().await;
+    let calls_of = async |client| {
+        let reply = server
+            .send("GET", "/livez", &[("kv-probe", client)], b"")
+            .await;
+        assert!(reply.header("kv-node").is_some());
+        reply.header("kv-calls").unwrap().to_owned()
+    };
+    let mut upload = tokio::net::TcpStream::connect(server.address)
+        .await
+        .unwrap();
+    let head =
+        b"PUT /v1/keys/a HTTP/1.1\r\nhost: localhost\r\nkv-call: ab-7\r\ncontent-length: 1\r\n\r\n";
+    upload.write_all(head).await.unwrap();
+    eventually("the put is listed", async || calls_of("ab").await == "7").await;
+    assert_eq!(calls_of("ac").await, "");
+    drop(upload);
+    eventually("the put has ended", async || {
+        calls_of("ab").await.is_empty()
+    })
+    .await;
+    server.stop().await;
 }

@@ -257,3 +257,64 @@ async fn grpc_pages_counts_and_releases_a_snapshot() {
     );
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_last_page_keeps_no_snapshot_unless_bytes_cut_it_short() {
+    let server = with_three_keys().await;
+    let hints = [("prefer", "other, last-page")];
+    let page = async |target| server.send("GET", target, &hints, b"").await.json();
+    let last = page("/v1/range?snapshot&limit=2&fingerprint").await;
+    assert_eq!(
+        (&last["count"], &last["next_cursor"]),
+        (&json!(2), &Value::Null)
+    );
+    let plain = server.get("/v1/range?limit=2&fingerprint").await.json();
+    assert_eq!(last["fingerprint"], plain["fingerprint"]);
+    assert_eq!(server.metric("firn_range_snapshots").await, 0);
+    let cut = page("/v1/range?snapshot&limit=2&max_bytes=1").await;
+    assert_eq!(server.get(&rest_of(&cut)).await.json()["count"], 2);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gets_and_ranges_read_a_named_snapshot_while_it_is_used() {
+    let (server, clock) = Running::with_manual_clock().await;
+    for words in ["SET a 1 EX 5", "JSON.SET doc $ [1]", "SADD set x"] {
+        command(&server, words).await;
+    }
+    let expected = server.get("/v1/range?fingerprint").await.json();
+    let created = server.send("POST", "/v1/snapshots", &[], b"").await.json();
+    let at = format!("at={}", created["snapshot"].as_str().unwrap());
+    let get = async |target: &str| server.get(&format!("/v1/{target}{at}")).await;
+    command(&server, "MSET doc new set new b new").await;
+    for _ in 0..3 {
+        clock.advance(Duration::from_secs(50));
+        assert_eq!(get("range?fingerprint&").await.json(), expected);
+    }
+    assert_eq!(get("keys/a?").await.text(), "1");
+    assert_eq!(
+        get("keys/doc?").await.header("content-type"),
+        Some("application/json")
+    );
+    get("keys/b?").await.problem(404, "not_found");
+    get("keys/set?").await.problem(409, "wrong_type");
+    get("range?snapshot&")
+        .await
+        .problem(400, "invalid_argument");
+    get("ns/other/keys/a?").await.problem(400, "invalid_cursor");
+    let found = server
+        .send(
+            "POST",
+            &format!("/v1/mget?{at}"),
+            &[],
+            br#"{"keys":["b","a"]}"#,
+        )
+        .await;
+    assert_eq!(
+        found.json()["entries"],
+        json!([null, expected["entries"][0]])
+    );
+    server.send("DELETE", &release_of(&created), &[], b"").await;
+    get("keys/a?").await.problem(410, "snapshot_expired");
+    server.stop().await;
+}
