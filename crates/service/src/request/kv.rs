@@ -13,6 +13,7 @@ use firn_kv::chunk::KeyValue;
 use firn_kv::view::collections::{require_content, wrong_type};
 pub use firn_kv::view::content::Content;
 use firn_kv::view::content::{content_of, get_content};
+use firn_replica::transport::BoxFuture;
 use firn_store::access::Right;
 use firn_store::backend::Consistency;
 use firn_store::backend::cold::{Depth, read_overlapped, try_read};
@@ -163,15 +164,7 @@ impl Service {
         keys: Vec<Vec<u8>>,
         consistency: Consistency,
     ) -> Result<Vec<(Vec<u8>, Option<Content>)>> {
-        let code = Code::LimitExceeded;
-        let max = self.store().limits().mget_keys;
-        limits::within(code, "limits.mget_keys", max, keys.len() as u64)?;
-        let scope = self.store().scope_of(self.caller(), namespace)?;
-        for (index, key) in keys.iter().enumerate() {
-            let allowed =
-                limits::key(self.store().limits(), key).and_then(|()| scope.need(Right::Read, key));
-            allowed.map_err(|e| e.at(index))?;
-        }
+        self.check_multi_get(namespace, &keys)?;
         let keys = Arc::new(keys);
         let entries = 'read: {
             if !self.store().is_sharded() {
@@ -203,6 +196,52 @@ impl Service {
             .into_iter()
             .zip(entries)
             .collect())
+    }
+
+    /// Like [`Service::multi_get`], from the snapshot that [`Service::create_snapshot`] has named `id`.
+    ///
+    /// # Errors
+    /// As [`Service::multi_get`]; `snapshot_expired`.
+    pub fn multi_get_at<'a>(
+        &'a self,
+        namespace: &'a str,
+        keys: &'a [Vec<u8>],
+        id: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Option<Content>>>> {
+        Box::pin(async move {
+            self.check_multi_get(namespace, keys)?;
+            let snapshot = self
+                .inner
+                .range_reader
+                .snapshots
+                .named(self.caller().name(), id)?;
+            let mut entries = Vec::with_capacity(keys.len());
+            let mut bytes = 0;
+            for (index, key) in keys.iter().enumerate() {
+                let found = snapshot.get(namespace, key).await?;
+                bytes += found.as_ref().map_or(0, |it| key.len() + it.value.len()) as u64;
+                // One value may exceed the limit of a body, as in a get.
+                if keys.len() > 1 {
+                    check_reply_bytes(self.store().limits(), bytes)?;
+                }
+                let content = found.map(fetched_content).transpose();
+                entries.push(content.map_err(|error| error.at(index))?);
+            }
+            Ok(entries)
+        })
+    }
+
+    fn check_multi_get(&self, namespace: &str, keys: &[Vec<u8>]) -> Result<()> {
+        let code = Code::LimitExceeded;
+        let max = self.store().limits().mget_keys;
+        limits::within(code, "limits.mget_keys", max, keys.len() as u64)?;
+        let scope = self.store().scope_of(self.caller(), namespace)?;
+        for (index, key) in keys.iter().enumerate() {
+            let allowed =
+                limits::key(self.store().limits(), key).and_then(|()| scope.need(Right::Read, key));
+            allowed.map_err(|e| e.at(index))?;
+        }
+        Ok(())
     }
 
     /// Runs `work` on a state that satisfies `consistency`. `inline` marks a point read, which is first tried on this
