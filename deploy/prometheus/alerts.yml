@@ -121,6 +121,14 @@ groups:
           summary: "The p99 latency of {{ $labels.op }} requests is {{ $value | humanizeDuration }}"
           description: "Check the log fsync latency, write stalls and compaction debt."
 
+      - alert: FirnWorkQueueDelay
+        expr: firn_work_queue_delay_seconds > 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Large requests on {{ or $labels.pod $labels.instance }} wait {{ $value | humanizeDuration }} for a CPU"
+          description: "Clients send more ranges, batches, scripts or searches than its CPUs can serve. Send fewer, or add CPUs."
+
       - alert: FirnSlowLogSync
         expr: >-
           rate(firn_raft_log_fsync_duration_seconds_sum[5m]) / rate(firn_raft_log_fsync_duration_seconds_count[5m]) > 0.1

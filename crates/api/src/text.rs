@@ -182,16 +182,37 @@ pub fn push_member(out: &mut Vec<u8>, name: &str, bytes: &[u8], enc: Enc) -> Res
     Ok(())
 }
 
+/// The position of the next byte that a JSON string must escape. Tests eight bytes at a time.
+#[inline]
+fn next_escaped(bytes: &[u8], mut at: usize) -> Option<usize> {
+    const ONES: u64 = u64::MAX / 0xff;
+    const HIGH_BITS: u64 = ONES << 7;
+    // The lowest high bit of the result is that of the first byte below `limit`.
+    let below = |word: u64, limit: u8| word.wrapping_sub(ONES * u64::from(limit)) & !word;
+    let equal = |word: u64, byte: u8| below(word ^ (ONES * u64::from(byte)), 1);
+    let (words, rest) = bytes[at..].as_chunks();
+    for word in words {
+        let word = u64::from_le_bytes(*word);
+        let found = (below(word, b' ') | equal(word, b'"') | equal(word, b'\\')) & HIGH_BITS;
+        if found != 0 {
+            return Some(at + (found.trailing_zeros() / u8::BITS) as usize);
+        }
+        at += size_of::<u64>();
+    }
+    let in_rest = rest
+        .iter()
+        .position(|byte| matches!(byte, ..b' ' | b'"' | b'\\'));
+    Some(at + in_rest?)
+}
+
 /// Appends a JSON string with its quotes.
 pub fn push_json_string(out: &mut Vec<u8>, text: &str) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     out.push(b'"');
     let bytes = text.as_bytes();
     let mut clean_from = 0;
-    for (at, &byte) in bytes.iter().enumerate() {
-        if byte >= 0x20 && byte != b'"' && byte != b'\\' {
-            continue;
-        }
+    while let Some(at) = next_escaped(bytes, clean_from) {
+        let byte = bytes[at];
         out.extend_from_slice(&bytes[clean_from..at]);
         clean_from = at + 1;
         match byte {
@@ -230,6 +251,18 @@ pub fn push_number(out: &mut Vec<u8>, mut number: u64) {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn each_character_is_escaped_at_each_position() {
+        for character in '\0'..='\u{17f}' {
+            for before in 0..18 {
+                let text = format!("{}{character} #]{character}", "x".repeat(before));
+                let mut json = Vec::new();
+                push_json_string(&mut json, &text);
+                assert_eq!(serde_json::from_slice::<String>(&json).unwrap(), text);
+            }
+        }
+    }
 
     #[test]
     fn byte_order_marks_and_line_endings_are_accepted() {

@@ -6,8 +6,8 @@
 //! `Instant::now`, `thread::spawn` and similar calls everywhere else.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
-//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `read_gate`, `exec`, `system`,
-//! `fs`, `env`, `wal`, `hangup`.
+//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `work`, `read_gate`, `exec`,
+//! `system`, `fs`, `env`, `wal`, `hangup`.
 #![deny(missing_docs)]
 
 pub mod checksum;
@@ -28,6 +28,8 @@ pub mod stable_clock;
 #[doc(hidden)]
 pub mod system;
 pub mod wal;
+#[doc(hidden)]
+pub mod work;
 
 // Former module path, kept for compatibility.
 #[doc(hidden)]

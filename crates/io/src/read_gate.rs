@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::work;
+
 /// Smaller values pass without a share.
 const MIN_BYTES: usize = 64 << 10;
 /// After this time without an admission, a waiting job is admitted beyond the capacity.
@@ -100,7 +102,7 @@ pub fn admit(bytes: usize) {
             && state.used_bytes + bytes > shared.capacity_bytes
         {
             let admissions = state.admissions;
-            let waited = shared.released.wait_for(&mut state, STALL_TIME);
+            let waited = work::waiting(|| shared.released.wait_for(&mut state, STALL_TIME));
             if waited.timed_out() && state.admissions == admissions {
                 break;
             }

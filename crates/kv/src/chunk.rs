@@ -13,6 +13,7 @@ use firn_io::codec::put_bytes;
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
+use firn_store::pool::{ENTRY_NANOS, nanos_of_bytes};
 use firn_store::range::EntryRef;
 
 use crate::object::part::NextPart;
@@ -59,6 +60,13 @@ impl Chunk {
     /// Whether it has no entries.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
+    }
+
+    /// The work of encoding the entries for a client.
+    pub fn nanos_to_encode(&self) -> usize {
+        (self.count as usize)
+            .saturating_mul(ENTRY_NANOS)
+            .saturating_add(nanos_of_bytes(self.bytes as usize))
     }
 
     /// The size of the encoded entries.

@@ -10,6 +10,7 @@
 use std::sync::OnceLock;
 
 use firn_store::budget::{Account, Budget, Usage};
+use firn_store::pool;
 
 use crate::error::{CommandResult, Wait};
 
@@ -54,7 +55,7 @@ impl Work {
         }
         self.0 = 0;
         if may_block {
-            Ok(())
+            Ok(pool::spend(EVENT_LOOP_WORK)?)
         } else {
             Err(Wait::BlockingPool.into())
         }

@@ -97,6 +97,16 @@ impl Cancellation {
         }
     }
 
+    /// Whether the client has left, or has closed its sending half. Sets no flag. This takes a system call.
+    pub fn has_client_left(&self) -> bool {
+        self.is_cancelled()
+            || match self.0.as_ref().map(|state| &state.source) {
+                Some(Source::Client(has_left)) => has_left(),
+                Some(Source::Any(all)) => all.iter().any(Self::has_client_left),
+                None => false,
+            }
+    }
+
     /// Whether the flag is set.
     #[inline]
     pub fn is_cancelled(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Executor that runs disk work on Tokio's blocking pool.
 
+use std::num::NonZero;
 use std::time::Duration;
 
 use firn_io::exec::{Executor, Job, Priority};
@@ -27,7 +28,7 @@ impl Executor for Blocking {
     }
 
     fn threads(&self) -> usize {
-        // Tokio's default size of the blocking pool.
-        512
+        // The work queue runs this many jobs at a time. Further threads are for jobs that wait.
+        std::thread::available_parallelism().map_or(1, NonZero::get)
     }
 }

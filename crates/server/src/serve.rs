@@ -17,28 +17,37 @@ use std::time::Duration;
 
 use firn_cluster::Identity;
 use firn_peer::Tls;
+use firn_replica::transport::BoxFuture;
 use firn_service::{Core, durability_name};
 use hyper::server::conn::http1;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use crate::backup::Backups;
+use crate::cluster::Cluster;
+use crate::cluster::guard;
 use crate::cluster::guard::removal::{self, Membership};
-use crate::cluster::{Cluster, guard};
 use crate::config::Config;
 use crate::dialect::DialectHandler;
 use crate::drain::Phase;
 use crate::grpc::GrpcFrontend;
 use crate::http::HttpFrontend;
 use crate::net::listen::{Admission, ConnectionLimiter};
-use crate::resp;
+pub use crate::serve::accept::ConnectionThreads;
 use crate::serve::accept::{
     Builders, HttpListener, accept, connection_runtime, move_to, serve_connection, until_dismissed,
 };
+pub use crate::serve::check::{check, check_addresses};
 use crate::serve::dir_guard::DirGuard;
+pub use crate::serve::error::ServeError;
+pub use crate::serve::new_node::{check_bootstrap, check_new_database};
+pub use crate::serve::node::{check_rejoin, prepare_node, shard_data_warning};
 use crate::serve::node::{node_failed, prepare_rejoin};
+use crate::serve::raft_first::RaftFirst;
 use crate::serve::reload::{Reloader, Targets};
-use crate::tasks;
+pub use crate::serve::signals::termination;
 use crate::telemetry::logging;
+use crate::{resp, tasks};
 
 mod accept;
 mod beyond_limit;
@@ -51,17 +60,12 @@ mod error;
 pub mod join;
 mod new_node;
 mod node;
+mod raft_first;
 mod reload;
 mod signals;
 mod start;
+mod trim;
 mod turns;
-
-pub use crate::serve::accept::ConnectionThreads;
-pub use crate::serve::check::{check, check_addresses};
-pub use crate::serve::error::ServeError;
-pub use crate::serve::new_node::{check_bootstrap, check_new_database};
-pub use crate::serve::node::{check_rejoin, prepare_node, shard_data_warning};
-pub use crate::serve::signals::termination;
 
 /// Time for connections to close after they are aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -171,6 +175,8 @@ impl Server {
             grpc: Arc::new(GrpcFrontend::new()),
         };
         let runtime = connection_runtime(self.cluster.as_deref(), self.connection_threads);
+        let is_on_raft_thread = runtime.id() != Handle::current().id();
+        let raft_first = Arc::new(RaftFirst::default());
         let mut limiter = ConnectionLimiter::new(&self.frontend.metrics, self.config.connections);
         let core = self.core.clone();
         let delay = self.config.drain_delay;
@@ -239,7 +245,11 @@ impl Server {
                 stopping.clone(),
                 alive.clone(),
             );
-            let connection = departures.serve(socket, Box::pin(connection));
+            let mut connection: BoxFuture<'static, ()> = Box::pin(connection);
+            if is_on_raft_thread {
+                connection = Arc::clone(&raft_first).serve(connection);
+            }
+            let connection = departures.serve(socket, connection);
             match (place, standing) {
                 (Some(place), _) => drop(runtime.spawn(place.hold_for(connection))),
                 (None, None) => drop(runtime.spawn(connection)),
@@ -473,6 +483,7 @@ pub fn main_with(config: Config, options: StartOptions) -> Result<(), ServeError
         .enable_all()
         .build()?;
     is_built.store(true, Ordering::Relaxed);
+    runtime.spawn(trim::keep_trimming(config.memory_bytes));
     let result = runtime.block_on(run_with(config, options, termination()));
     // Tasks that are still running have already had `drain_timeout`.
     runtime.shutdown_timeout(ABORT_TIMEOUT);

@@ -190,7 +190,9 @@ async fn record_history(
                 cluster.set_disk(metrics.disk.usage(stats.disk_bytes + log.disk_bytes));
                 shard_health::publish(&sampled.core, cluster.health(), metrics.backups.as_deref());
             }
+            let queue_delay = sampled.core.store().pool().queue_stats().delay;
             let resources = Resources {
+                queue_delay_us: queue_delay.as_micros() as u64,
                 resident_bytes: firn_io::system::process_stats().map(|usage| usage.resident_bytes),
                 disk_free_bytes: sampled.metrics.disk.free_bytes(),
             };

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_io::clock::Clock;
+use firn_io::work::waiting;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 
@@ -100,7 +101,8 @@ impl Backpressure {
             };
             self.passed.store(0, Ordering::Relaxed);
             if writer.is_queued {
-                self.clock.sleep(writer.pause_after(error)?);
+                let pause = writer.pause_after(error)?;
+                waiting(|| self.clock.sleep(pause));
             } else {
                 writer.join_blocking();
             }

@@ -66,6 +66,8 @@ struct Shared {
     free: Arc<Semaphore>,
     /// One permit, for the account that exceeds the budget.
     overdraft: Arc<Semaphore>,
+    /// One permit, for the parsed request that finds no room in `buffers`.
+    large_request: Arc<Semaphore>,
     streams: Arc<Semaphore>,
     allowances: Arc<Semaphore>,
     /// The free bytes of the pool for buffers.
@@ -91,6 +93,7 @@ impl Budget {
             limit,
             free: Arc::new(Semaphore::new(permits)),
             overdraft: Arc::new(Semaphore::new(1)),
+            large_request: Arc::new(Semaphore::new(1)),
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
             allowances: Arc::new(Semaphore::new(tables.limit_bytes() / ALLOWANCE_BYTES)),
             buffers: Arc::new(Semaphore::new(tables.limit_bytes())),

@@ -14,6 +14,7 @@ use firn_engine::options::MAX_KEY_BYTES;
 use firn_replica::shard::Span;
 
 use crate::error::Result;
+use crate::pool::{ENTRY_NANOS, nanos_of_bytes, spend};
 
 /// The lower and upper bound of a key range.
 pub type Bounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
@@ -236,6 +237,12 @@ impl<'w> RangeIter<'w> {
         loop {
             if let (Position::Consumed, Some(scan)) = (self.position, &mut self.scan) {
                 self.position = if scan.next()? {
+                    let value_bytes = if self.keys_only {
+                        0
+                    } else {
+                        scan.value().len()
+                    };
+                    spend(ENTRY_NANOS + nanos_of_bytes(scan.key().len() + value_bytes))?;
                     Position::At
                 } else {
                     Position::End

@@ -16,6 +16,7 @@ use firn_io::exec::Priority;
 use super::{Scan, ScanOptions};
 use crate::base::error::Result;
 use crate::base::key::SeqNo;
+use crate::table::file_reader::check_may_work;
 use crate::table::merge::visible::View;
 use crate::tree::deleted_ranges::{Discovery, Range, SkipTarget, after};
 use crate::tree::version::KeyRange;
@@ -25,6 +26,8 @@ use crate::tree::{TableFile, TreeState};
 pub(super) const PAUSE_INTERVAL: u64 = 128;
 /// Upper limit of the pause interval, in keys. The interval grows while no skip is possible.
 const MAX_PAUSE_INTERVAL: u64 = 1 << 16;
+/// About how long it takes to skip one key.
+const SKIP_NANOS: usize = 50;
 /// A scan at a snapshot discovers ranges only if at most this many operations were published after the snapshot.
 const MAX_SNAPSHOT_AGE: u64 = 1 << 16;
 
@@ -164,6 +167,7 @@ impl Scan {
         loop {
             let counters = &self.core.observer.counters;
             counters.scan_skipped.add(self.pauses.pause_interval);
+            check_may_work(self.pauses.pause_interval as usize * SKIP_NANOS)?;
             self.record_expired_keys();
             let is_same_run = self.pauses.entries == self.entries;
             if !is_same_run {

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use firn_io::nowait;
 use firn_io::wal::{self, Log, Lsn, Tail, TailError};
 
 use crate::base::batch::{BatchReader, Operations, WriteBatch};
@@ -33,6 +34,10 @@ use crate::core::changefeed::{
 };
 use crate::core::{Core, RECORD_BATCH, RECORD_DROP, RECORD_SPAN};
 use crate::state_machine::state::External;
+use crate::table::file_reader::{check_may_wait, check_may_work};
+
+/// About how long it takes to filter one operation of a record.
+const EVENT_NANOS: usize = 100;
 
 /// Maximum size of the records in the ring buffer, in bytes.
 const RING_BYTES: usize = 8 << 20;
@@ -710,6 +715,7 @@ impl Watch {
                 return Err(error);
             }
         };
+        check_may_work((record.last.0 + 1 - record.first.0) as usize * EVENT_NANOS)?;
         let from = std::mem::replace(&mut self.next, SeqNo(record.last.0 + 1));
         (self.at, self.exact) = (record.end, true);
         self.position.store(self.next.0, Ordering::Relaxed);
@@ -794,6 +800,7 @@ impl Watch {
             if let Some(kept) = self.kept.as_ref().and_then(|kept| kept.get(self.next)) {
                 return Ok(Some(kept));
             }
+            check_may_wait()?;
             return self.fetch_from_external_log(in_memory).map(Some);
         }
         let log = core.log()?;
@@ -810,6 +817,7 @@ impl Watch {
                 }
                 continue;
             };
+            check_may_wait()?;
             let record = match tail.next(log, durable) {
                 Ok(Some(record)) => record,
                 Ok(None) => {
@@ -1047,6 +1055,15 @@ impl Core {
         exact: bool,
         durable: Lsn,
     ) -> Result<FromRing> {
+        // The holder of the lock may be waiting for the disk.
+        if nowait::is_active()
+            && let Some(Some(ring)) = self.feed.ring.try_lock().as_deref()
+            && seqno >= ring.newest.first()
+            && let Some(record) = ring.newest.get(seqno)
+        {
+            return Ok(FromRing::Record(record));
+        }
+        check_may_wait()?;
         let mut slot = self.feed.ring.lock();
         if !exact && slot.as_ref().is_none_or(|ring| ring.newest.next < seqno) {
             return Ok(FromRing::Behind);

@@ -11,9 +11,12 @@
 use std::cell::Cell;
 
 use firn_io::fs::{Advice, File};
-use firn_io::nowait;
+use firn_io::{nowait, work};
 
 use crate::base::error::{Error, Result};
+
+/// About how many bytes a read copies from the page cache in a nanosecond.
+const BYTES_PER_NANO: usize = 8;
 
 thread_local! {
     /// Inside [`overlapped`]: the offset of the range that the lookup has requested from the disk, if any.
@@ -58,9 +61,19 @@ pub(crate) fn check_may_wait() -> Result<()> {
     Ok(())
 }
 
+/// Fails if the thread must not wait, and has no time for this much [`work`].
+#[inline]
+pub(crate) fn check_may_work(nanos: usize) -> Result<()> {
+    if nowait::is_active() && !work::fits_limit(nanos) {
+        return check_may_wait();
+    }
+    Ok(())
+}
+
 /// Reads exactly `buf.len()` bytes. A short read is reported as corruption.
 pub(crate) fn read_exact(file: &dyn File, buf: &mut [u8], offset: u64) -> Result<()> {
-    if !waits_freely() {
+    if !waits_freely() || work::holds_cpu() {
+        check_may_work(buf.len() / BYTES_PER_NANO)?;
         if file.read_at_once(buf, offset)? {
             return Ok(());
         }
@@ -74,7 +87,7 @@ pub(crate) fn read_exact(file: &dyn File, buf: &mut [u8], offset: u64) -> Result
             return Err(Error::WouldWait);
         }
     }
-    let read = file.read_at(buf, offset)?;
+    let read = work::waiting(|| file.read_at(buf, offset))?;
     if read < buf.len() {
         let detail = format!("the file ends {} bytes early", buf.len() - read);
         return Err(Error::corruption(file.path(), offset, detail));

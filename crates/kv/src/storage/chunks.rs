@@ -23,6 +23,7 @@
 use firn_api::code::Code;
 use firn_engine::options::MAX_KEY_BYTES;
 use firn_engine::{Condition, Durability};
+use firn_io::work::waiting;
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
@@ -120,7 +121,9 @@ impl ChunkWriter {
         }
         // Later commands of the transaction read the chunks from this node's state.
         if !txn.store().has_applied(chunks.index) {
-            Handle::current().block_on(txn.store().read_barrier(true, Some(chunks.index)))?;
+            waiting(|| {
+                Handle::current().block_on(txn.store().read_barrier(true, Some(chunks.index)))
+            })?;
         }
         let subkeys = &chunks.subkeys;
         let marker = &chunks.marker;

@@ -3,6 +3,7 @@
 //! Every read of a user's key records its deadline. A command in a connection's own context then becomes a job. A job
 //! rolls its step back, leaves the executor, waits for the horizon and starts again.
 
+use firn_io::work::waiting;
 use firn_store::backend::Consistency;
 use firn_store::store::overdue::ReadTime;
 use firn_store::txn::job::Upkeep;
@@ -54,7 +55,7 @@ impl Transaction {
             && !store.parts.exec.is_stepped()
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.block_on(store.backend.expire_up_to(time_ms));
+            waiting(|| runtime.block_on(store.backend.expire_up_to(time_ms)));
         }
         store.backend.expiry_horizon_ms() >= time_ms
     }

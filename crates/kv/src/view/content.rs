@@ -8,10 +8,14 @@ use firn_api::code::Code;
 use firn_engine::{Db, Entry, Namespace, Scan, ScanOptions, SeqNo, Snapshot};
 use firn_store::backend::{find_namespace, read_error};
 use firn_store::error::Error;
+use firn_store::pool::spend;
 use firn_store::store::system::subkey_namespace_name;
 
 use crate::storage::document::{self, is_document, whole_text};
 use crate::storage::segments::{Segmented, is_segmented};
+
+/// The least work of assembling a content from its subkeys.
+const SUBKEY_CONTENT_NANOS: usize = 10_000;
 
 /// What a read finds under a key.
 #[derive(Clone, Debug)]
@@ -83,6 +87,7 @@ pub fn get_content(
         Some(entry) if entry.value.is_typed() && has_content_in_subkeys(&entry.value) => entry,
         other => return Ok(other.and_then(content_of)),
     };
+    spend(SUBKEY_CONTENT_NANOS)?;
     let value = match find_namespace(db, &subkey_namespace_name(namespace.id().0))? {
         Some(subkeys) => assemble(key, &entry.value, |range| snapshot.scan(&subkeys, range))?,
         None => None,

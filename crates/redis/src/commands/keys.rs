@@ -12,6 +12,7 @@ use firn_kv::txn::scan::{random_key, scan_range};
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::expiry::Expiry;
+use firn_store::pool::{ENTRY_NANOS, spend};
 use firn_store::range::{Bounds, EntryRef, Range, bounds_of};
 
 use crate::commands::hash;
@@ -465,6 +466,7 @@ pub(crate) fn keys(s: &mut Context, args: Args<'_>) -> CommandResult {
         let mut matcher = glob::Matcher::new(pattern);
         scan.seek(&prefix)?;
         while scan.next()? {
+            spend(ENTRY_NANOS)?;
             s.first_deadline.record(scan.expires_at_ms());
             visit(&mut matcher, items, scan.key())?;
         }

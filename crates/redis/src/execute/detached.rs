@@ -7,6 +7,7 @@ use firn_kv::txn::shard_reads::ShardReads;
 use firn_store::access::Caller;
 use firn_store::backend::batch::Batch;
 use firn_store::backend::write::Receipt;
+use firn_store::pool::WorkKind;
 use firn_store::store::overdue::ReadTime;
 use firn_store::store::write::Versions;
 use firn_store::txn::job::{Job as _, JobStep, Txn};
@@ -138,7 +139,12 @@ impl Redis {
             jobs.push(job);
         }
         let run = move || run_jobs(jobs.into_iter(), is_slow);
-        let run = self.store.pool().run(run);
+        let kind = if is_slow {
+            WorkKind::Other
+        } else {
+            WorkKind::Small
+        };
+        let run = self.store.pool().queue(kind, run);
         tokio::select! {
             biased;
             attempted = run => attempted?,

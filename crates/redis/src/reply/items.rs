@@ -8,6 +8,7 @@
 use firn_api::code::Code;
 use firn_store::budget::{Account, Budget, Usage};
 use firn_store::error::Error;
+use firn_store::pool::{nanos_of_bytes, spend};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::context::Context;
@@ -55,6 +56,7 @@ impl Items {
         bytes: usize,
         write: impl FnOnce(&mut ReplyBuffer),
     ) -> Result<bool, CommandError> {
+        spend(nanos_of_bytes(bytes))?;
         self.count += 1;
         self.largest_bytes = self.largest_bytes.max(bytes);
         if matches!(self.mode, Mode::Buffer)

@@ -11,6 +11,7 @@
 pub(crate) mod items;
 
 use firn_api::code::Code;
+use firn_io::work::waiting;
 use firn_store::error::Error;
 use tokio::sync::mpsc::Sender;
 
@@ -102,7 +103,7 @@ impl ReplyBuffer {
         };
         self.bytes.resize(len, 0);
         stream.sent = len;
-        stream.sink.blocking_send(part).map_err(|_| closed())?;
+        waiting(|| stream.sink.blocking_send(part)).map_err(|_| closed())?;
         stream.is_complete = is_last;
         Ok(())
     }

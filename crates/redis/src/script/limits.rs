@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_io::clock::Clock;
+use firn_store::pool;
 
 use crate::context::Context;
 use crate::context::supervisor::{KILLED, TIMEOUT, TOO_LONG};
@@ -35,6 +36,7 @@ const SHARED_WORK: usize = 20_000;
 /// Work between two reads of the clock. A unit is one hook event, one value, or [`BYTES_PER_UNIT`] bytes.
 const CLOCK_INTERVAL: usize = 64;
 const BYTES_PER_UNIT: usize = 256;
+const NANOS_PER_UNIT: usize = 50;
 
 /// Where a script runs, which decides how much it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +132,13 @@ impl State {
         if self.cause.borrow().is_some() {
             return false;
         }
-        self.unchecked.set(0);
+        let units = self.unchecked.take();
+        if run.tier == Tier::Dedicated
+            && let Err(error) = pool::spend(units.saturating_mul(NANOS_PER_UNIT))
+        {
+            self.stop(error.into());
+            return false;
+        }
         let is_late = run.clock.monotonic() >= run.deadline;
         let cause = match run.tier.restart() {
             _ if run.killed.load(Ordering::Relaxed) => command_error(KILLED),

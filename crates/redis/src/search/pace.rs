@@ -23,6 +23,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use firn_io::work::waiting;
 use firn_kv::state::backlog::Backlog;
 use firn_store::dedup::OnCancel;
 use parking_lot::Mutex;
@@ -349,7 +350,7 @@ impl Pace {
     /// Like [`Pace::wait_to_search`], on the blocking pool.
     pub(super) fn block_to_search(&self, limit: Duration) {
         if let Some(runtime) = self.runtime.get() {
-            runtime.block_on(self.wait_to_search(limit));
+            waiting(|| runtime.block_on(self.wait_to_search(limit)));
         }
     }
 

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Namespace, ScanOptions, Snapshot};
+use firn_kv::meter::cost;
 use firn_replica::shard::{Span, SpanMap};
 use firn_search::stored::RECORD;
 use firn_search::{KeyList, Rows, Scan};
-use firn_store::Store;
 use firn_store::budget::Account;
 use firn_store::error::Error;
+use firn_store::{Store, pool};
 
 use crate::search::index::span_of;
 
@@ -197,7 +198,7 @@ impl<'a> Allowance<'a> {
 
     #[cold]
     fn check_time(&self) -> firn_search::Result<()> {
-        self.steps.set(0);
+        pool::spend(self.steps.take().saturating_mul(cost::ELEMENT)).map_err(failed)?;
         if self.elapsed() < self.timeout {
             return Ok(());
         }

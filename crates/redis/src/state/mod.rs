@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use firn_api::code::Code;
+use firn_io::work::waiting;
 use firn_kv::Kv;
 use firn_kv::txn::lookups::Lookups;
 use firn_replica::transport::BoxFuture;
@@ -172,7 +173,7 @@ impl Redis {
                 }
                 if let Some(creator) = self.namespace_creator.get() {
                     let creator = creator.upgrade().ok_or_else(Error::shutting_down)?;
-                    Handle::current().block_on(creator.create(name))?;
+                    waiting(|| Handle::current().block_on(creator.create(name)))?;
                 } else {
                     self.store.backend.create_namespace_blocking(name)?;
                 }

@@ -1,17 +1,22 @@
 //! Runs a connection's commands on the blocking pool, and sends the replies that they stream from there.
 
 use std::io;
+use std::pin::pin;
 
-use firn_replica::tasks;
+use firn_service::pool::WorkKind;
 use firn_service::redis::CommandList;
 use firn_service::redis::read_ahead::MAX_COMMANDS;
 use firn_service::redis::reply::{FLUSH_BYTES, ReplyStream};
+use firn_service::redis::spec::ExecMode;
 use tokio::sync::mpsc;
 
 use super::socket::Socket;
 use super::{Connection, Next, OUT_BYTES};
 use crate::parse::{Args, ParseStatus, Parser};
 use crate::session::{ReplyMode, Wait};
+
+
+
 
 // The connection must flush after a streamed reply, which forces that by leaving more than `FLUSH_BYTES` in the buffer.
 const _: () = assert!(OUT_BYTES <= FLUSH_BYTES);
@@ -60,6 +65,44 @@ fn read_ahead(connection: &Connection) {
     session.read_ahead(commands.iter().copied());
 }
 
+/// How the connection's next commands enter the work queue.
+fn kind_of_work(connection: &Connection, reason: Wait) -> WorkKind {
+    let Connection {
+        session,
+        parser,
+        buffer,
+        ..
+    } = connection;
+    if reason == Wait::Disk {
+        return WorkKind::Small;
+    }
+    if !connection.has_command || !session.request.is_empty() {
+        return WorkKind::Other;
+    }
+    let Some(row) = session.table.find(parser.args(buffer).get(0)) else {
+        return WorkKind::Other;
+    };
+    let command = &session.table.rows[usize::from(row)];
+    // Operators need `INFO` and `CONFIG` most when the queue is long.
+    if matches!(command.group, "server" | "connection") {
+        return WorkKind::Small;
+    }
+    if command.flags.writes {
+        return WorkKind::Write;
+    }
+    // Stopping a read ends its connection, so no other command or reply may depend on that.
+    let is_alone =
+        parser.consumed() == buffer.len() && session.out.bytes.is_empty() && session.is_acked();
+    if is_alone
+        && command.is("readonly")
+        && matches!(command.exec_mode, ExecMode::Read | ExecMode::BlockingPool)
+    {
+        WorkKind::Read
+    } else {
+        WorkKind::Other
+    }
+}
+
 /// Moves the connection to the blocking pool until it has to wait again. Only the first command may stream its reply. A
 /// later command that needs to stream requests another move to the pool.
 pub(super) async fn run(
@@ -82,24 +125,19 @@ pub(super) async fn run(
         // Publish pending events now, so that subscribers do not wait while this client reads a streamed reply.
         session.acked();
     }
+    let kind = kind_of_work(&connection, reason);
     let work = move || {
         connection.session.may_block = true;
         // Do not count the thread switch as command time.
         connection.session.start_clock();
-        let gate = connection.session.service().store().read_gate().clone();
-        let next = gate.scope(|| {
-            if reason == Wait::Disk {
-                read_ahead(&connection);
-            }
-            connection.run()
-        });
+        if reason == Wait::Disk {
+            read_ahead(&connection);
+        }
+        let next = connection.run();
         connection.session.may_block = false;
         (connection, next)
     };
-    if store.parts.exec.is_stepped() {
-        return store.pool().run(work).await.map_err(io::Error::other);
-    }
-    let mut pool_task = tasks::spawn_blocking(work);
+    let mut pool_task = pin!(store.pool().queue(kind, work));
     let (mut connection, next) = loop {
         tokio::select! {
             biased;

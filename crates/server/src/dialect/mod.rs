@@ -49,7 +49,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::config::listen::{Dialect, DialectLimits};
 use crate::dialect::rate_limit::WindowCounter;
 use crate::http::body::{Received, Upload, receive};
-use crate::http::{Reply, RequestHandler, problem};
+use crate::http::{Reply, RequestHandler, items, problem};
 
 /// Per-connection state: usage of the dialect's rate limit.
 #[derive(Debug, Default)]
@@ -183,7 +183,7 @@ impl<'a> Call<'a> {
         };
         if self.received.is_none() {
             let body_timeout = frontend.body_timeout;
-            let body = receive(
+            let mut body = receive(
                 &frontend.service,
                 self.incoming,
                 body_timeout,
@@ -192,6 +192,8 @@ impl<'a> Call<'a> {
                 limit,
             )
             .await?;
+            let item_count = items::estimate_in_json(&body.bytes);
+            body.reserve_items(&frontend.service, item_count).await;
             self.received = Some(body);
         }
         let bytes = self.received.as_ref().map(|r| r.bytes.clone());

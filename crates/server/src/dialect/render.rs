@@ -15,10 +15,13 @@ use firn_service::Service;
 use firn_service::error::Result;
 use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
-use tokio::task::JoinHandle;
 
-use crate::http::body::{Chunks, RenderedChunk, ReplyBody, spawn_fill};
+use crate::http::body::{Chunks, ReplyBody};
+use crate::http::filling::{Filling, RenderedChunk};
 use crate::http::request::Request;
+
+
+
 
 /// Writes a JSON string that is safe to embed in HTML: `<`, `>`, `&`, U+2028 and U+2029 are escaped. Invalid UTF-8
 /// becomes U+FFFD.
@@ -243,7 +246,7 @@ struct Stream {
 #[derive(Debug)]
 enum State {
     Idle(Box<RangeScan<Rows>>),
-    Rendering(JoinHandle<RenderedChunk<Rows>>),
+    Rendering(Filling<Rows>),
     Done,
 }
 
@@ -260,7 +263,7 @@ impl Chunks for Stream {
             match std::mem::replace(&mut self.state, State::Done) {
                 State::Done => return Poll::Ready(Ok(Bytes::new())),
                 State::Idle(scan) => {
-                    let job = spawn_fill(scan, CHUNK_BYTES, request);
+                    let job = Filling::start(scan, CHUNK_BYTES, request);
                     self.state = State::Rendering(job);
                 }
                 State::Rendering(mut job) => {
@@ -268,8 +271,7 @@ impl Chunks for Stream {
                         self.state = State::Rendering(job);
                         return Poll::Pending;
                     };
-                    let filled = filled.map_err(io::Error::other)?;
-                    let (chunk, rest) = take(filled).map_err(|error| {
+                                        let (chunk, rest) = take(filled).map_err(|error| {
                         error.log("range stream aborted");
                         io::Error::other(error)
                     })?;

@@ -1,11 +1,10 @@
 //! Batches over gRPC. Only their messages are checked here; the service has the rules.
 
 use bytes::Bytes;
-use firn_api::code::Code;
 use firn_service::error::{Error, Result};
 use firn_service::range::Range;
 use firn_service::request::batch::{Action, KvBatch, Op};
-use firn_service::{IdempotencyKey, Service, limits};
+use firn_service::{IdempotencyKey, Service};
 
 use crate::grpc::kv;
 use crate::grpc::proto::batch_request::op::Kind;
@@ -15,6 +14,8 @@ use crate::grpc::proto::put_request::Expiry;
 use crate::grpc::proto::{BatchRequest, BatchResponse, Entry};
 use crate::http::RequestHandler;
 
+
+
 pub(crate) async fn batch(
     frontend: &RequestHandler,
     request: BatchRequest,
@@ -22,14 +23,6 @@ pub(crate) async fn batch(
 ) -> Result<BatchResponse> {
     let service = &frontend.service;
     let durability = kv::durability(service, request.durability)?;
-    // Before the translation takes memory for them.
-    let max_ops = service.store().limits().batch_ops;
-    limits::within(
-        Code::LimitExceeded,
-        "limits.batch_ops",
-        max_ops,
-        request.ops.len() as u64,
-    )?;
     let mut ops = Vec::with_capacity(request.ops.len());
     for (index, op) in request.ops.into_iter().enumerate() {
         ops.push(operation(service, op).map_err(|e| e.at(index))?);

@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
+use crate::grpc::items::count_items;
 use crate::grpc::table::{self, Dispatch, Method, Size};
 use crate::grpc::unary::CallBody;
 use crate::grpc::{
@@ -142,7 +143,11 @@ impl GrpcFrontend {
         let mut body = Upload::from(body);
         let received = receive(service, &mut body, body_timeout, code, name, limit).await;
         running.add_client_wait(body.client_wait());
-        let received = received?;
+        let mut received = received?;
+        if matches!(method.size, Size::Body) {
+            let item_count = count_items(service, method.op, &received.bytes)?;
+            received.reserve_items(service, item_count).await;
+        }
         let budget = frontend.core.store().budget();
         if matches!(method.op, "batch" | "command") {
             budget.require_room_for_reply()?;

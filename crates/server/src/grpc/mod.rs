@@ -20,6 +20,7 @@ mod command;
 mod dispatch;
 pub mod docgen;
 mod health;
+mod items;
 mod kv;
 #[doc(hidden)]
 pub mod loopback;

@@ -16,18 +16,18 @@ use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::task::JoinHandle;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Response, Status};
 
-use crate::grpc::proto::{
-    RangeRequest, RangeResponse, ReleaseSnapshotRequest, ReleaseSnapshotResponse,
-};
+use crate::grpc::proto::{RangeRequest, RangeResponse, ReleaseSnapshotRequest, ReleaseSnapshotResponse};
 use crate::grpc::streaming::{self, ResponseStream};
 use crate::grpc::{BufferedCall, Reply, kv};
 use crate::http::RequestHandler;
-use crate::http::body::{RenderedChunk, spawn_fill};
+use crate::http::filling::Filling;
 use crate::http::request::Request;
+
+
+
 
 /// Target size of a message. A single entry may exceed it.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -166,14 +166,14 @@ struct Chunks {
 }
 
 enum State {
-    Rendering(JoinHandle<RenderedChunk<ProtoSink>>),
+    Rendering(Filling<ProtoSink>),
     /// The scan has lost a shard, or has no memory. Its last entries and its cursor were sent.
     Failed(Error),
     Done,
 }
 
 fn fill(scan: Box<RangeScan<ProtoSink>>, running: &Arc<Request>) -> State {
-    State::Rendering(spawn_fill(scan, CHUNK_BYTES, Some(running)))
+    State::Rendering(Filling::start(scan, CHUNK_BYTES, Some(running)))
 }
 
 impl Chunks {
@@ -195,9 +195,9 @@ impl Stream for Chunks {
                     self.state = State::Rendering(job);
                     return Poll::Pending;
                 };
-                // The job is cancelled only when the runtime shuts down.
-                let Ok(Ok((mut scan, outcome))) = finished else {
-                    return self.fail(&Error::shutting_down());
+                let (mut scan, outcome) = match finished {
+                    Ok(filled) => filled,
+                    Err(error) => return self.fail(&error),
                 };
                 let mut chunk = std::mem::take(&mut scan.sink.out);
                 self.reservation = scan.take_reservation();

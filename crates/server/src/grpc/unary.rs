@@ -20,7 +20,7 @@ use tonic::metadata::MetadataValue;
 use crate::grpc::{Reply, codec, status};
 
 /// Size of the message prefix: a compression flag (1 if compressed) and the length.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 const ENCODING: &str = "grpc-encoding";
 const ACCEPTED: &str = "grpc-accept-encoding";
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");

@@ -10,7 +10,7 @@ use firn_service::{Core, durability_name};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
 
-use crate::http::batch_body::BatchBody;
+use crate::http::batch_body::parse_ops;
 use crate::http::body::Upload;
 use crate::http::query::Params;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
@@ -27,8 +27,7 @@ pub(crate) async fn batch(
     let durability = params.durability(&frontend.service)?;
     refuse_conditions(&parts.headers)?;
     let key = idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?;
-    let translate = |core: &Core, body: BatchBody| body.into_ops(core);
-    let (ops, _reservation) = frontend.json_body(body, translate).await?;
+    let (ops, _reservation) = frontend.parse_body(body, parse_ops).await?;
     let namespace = ns.to_owned();
     let done = frontend
         .service

@@ -1,221 +1,97 @@
-//! The JSON of a batch. Only its syntax is checked here; the service has the rules.
+//! The body of `POST /v1/batch`. Each operation is translated as it is read, and none is kept beyond the limit.
 
-use std::time::Duration;
+use std::fmt;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::duration;
-use firn_api::http::{Object, Ttl, bytes_member};
-use firn_service::Core;
-use firn_service::error::{Error, Result};
-use firn_service::expiry::{Expiry, checked_expiry};
-use firn_service::range::{Range, end_after};
-use firn_service::request::batch::{Action, Op};
-use firn_service::request::kv::{Condition, ValueType};
-use serde::Deserialize;
+use firn_api::http::Object;
+use firn_service::error::Result;
+use firn_service::request::batch::Op;
+use firn_service::{Core, limits, pool};
+use serde::de::{DeserializeSeed, Error as _, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 
-/// The body of `POST /v1/batch`.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct BatchBody {
-    ops: Vec<Object<Members>>,
+use crate::http::batch_op::Members;
+use crate::http::problem::invalid_json;
+
+const OPS: &str = "ops";
+/// The work of parsing one operation.
+const OPERATION_NANOS: usize = 500;
+
+#[derive(Deserialize)]
+#[serde(field_identifier, rename_all = "lowercase")]
+enum Field {
+    Ops,
 }
 
-/// An operation. Its translation takes the members that it uses, and refuses any that is left.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Members {
-    op: String,
-    ns: Option<String>,
-    key: Option<String>,
-    key_b64: Option<String>,
-    value: Option<String>,
-    value_b64: Option<String>,
-    r#type: Option<String>,
-    ttl: Option<Ttl>,
-    expires_at_ms: Option<u64>,
-    by: Option<Amount>,
-    start: Option<String>,
-    start_b64: Option<String>,
-    end: Option<String>,
-    end_b64: Option<String>,
-    prefix: Option<String>,
-    prefix_b64: Option<String>,
-    #[serde(default)]
-    include_end: bool,
-    #[serde(default)]
-    all: bool,
-    fingerprint: Option<String>,
-    if_absent: Option<bool>,
-    if_exists: Option<bool>,
-    if_version: Option<u64>,
+/// Parses a batch. An error of the JSON goes before that of an operation.
+pub(super) fn parse_ops(core: &Core, json: &Bytes) -> Result<Vec<Op>> {
+    let mut reader = serde_json::Deserializer::from_slice(json);
+    let parsed = reader.deserialize_map(Body(List { core, json }));
+    let ops = parsed.map_err(|error| invalid_json(json, &error))?;
+    reader.end().map_err(|error| invalid_json(json, &error))?;
+    ops
 }
 
-/// JavaScript can send a large amount only as text.
-#[derive(Debug, Deserialize)]
-#[serde(
-    untagged,
-    expecting = "by must be an integer of 64 bits, as a number or a string"
-)]
-enum Amount {
-    Number(i64),
-    Text(String),
-}
+struct Body<'de>(List<'de>);
 
-impl BatchBody {
-    pub(super) fn into_ops(self, core: &Core) -> Result<Vec<Op>> {
-        let mut ops = Vec::with_capacity(self.ops.len());
-        for (index, Object(members)) in self.ops.into_iter().enumerate() {
-            ops.push(members.into_op(core).map_err(|e| e.at(index))?);
-        }
-        Ok(ops)
-    }
-}
+impl<'de> Visitor<'de> for Body<'de> {
+    type Value = Result<Vec<Op>>;
 
-fn take_bytes(
-    name: &str,
-    text: &mut Option<String>,
-    base64: &mut Option<String>,
-) -> Result<Option<Vec<u8>>> {
-    let bytes = bytes_member(name, text.take().as_deref(), base64.take().as_deref());
-    bytes.map_err(|e| Error::new(Code::InvalidEncoding, e))
-}
-
-impl Members {
-    fn into_op(mut self, core: &Core) -> Result<Op> {
-        let condition = Condition::from_fields(self.if_absent, self.if_exists, self.if_version)?;
-        if self.op == "check_range" {
-            let token = self
-                .fingerprint
-                .take()
-                .ok_or_else(|| self.missing("fingerprint"))?;
-            self.refuse_rest()?;
-            return Op::check_range(&token, self.ns.as_deref(), condition);
-        }
-        let action = self.take_action(core)?;
-        let mut key = Bytes::new();
-        if action.range().is_none() {
-            let given = take_bytes("key", &mut self.key, &mut self.key_b64)?;
-            key = given.ok_or_else(|| self.missing("key or key_b64"))?.into();
-        }
-        self.refuse_rest()?;
-        Ok(Op {
-            namespace: self.ns,
-            key,
-            action,
-            condition,
-        })
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
     }
 
-    fn take_action(&mut self, core: &Core) -> Result<Action> {
-        Ok(match self.op.as_str() {
-            "put" => {
-                let value = take_bytes("value", &mut self.value, &mut self.value_b64)?;
-                let value = value.ok_or_else(|| self.missing("value or value_b64"))?;
-                let value_type = self
-                    .r#type
-                    .take()
-                    .as_deref()
-                    .map(ValueType::parse)
-                    .transpose()?;
-                value_type
-                    .unwrap_or_default()
-                    .put(value.into(), self.take_expiry(core)?)
-            }
-            "expire" => match self.take_expiry(core)? {
-                None => return Err(self.missing("ttl or expires_at_ms")),
-                expiry => Action::SetExpiry { expiry },
-            },
-            "persist" => Action::SetExpiry { expiry: None },
-            "increment" => Action::Increment {
-                by: self.take_amount()?,
-            },
-            "delete_range" => Action::DeleteRange {
-                range: self.take_range()?,
-            },
-            "delete" => Action::Delete,
-            "get" => Action::Get,
-            "check" => Action::Check,
-            other => {
-                return Err(Error::invalid(format!(
-                    "op {other:?} is not one of put, delete, delete_range, check, check_range, get, increment, \
-                     expire, persist"
-                )));
-            }
-        })
-    }
-
-    fn take_expiry(&mut self, core: &Core) -> Result<Option<Expiry>> {
-        let ttl = match (self.ttl.take(), self.expires_at_ms.take()) {
-            (Some(_), Some(_)) => {
-                return Err(Error::invalid("ttl and expires_at_ms exclude each other"));
-            }
-            (None, at_ms) => return at_ms.map(checked_expiry).transpose(),
-            (Some(Ttl::Seconds(seconds)), None) => Duration::from_secs(seconds),
-            (Some(Ttl::Text(ttl)), None) => {
-                duration::parse(&ttl).map_err(|e| Error::invalid(format!("ttl: {e}")))?
-            }
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let Some(Field::Ops) = map.next_key()? else {
+            return Err(A::Error::missing_field(OPS));
         };
-        core.store().expiry_of(ttl).map(Some)
+        let ops = map.next_value_seed(self.0)?;
+        match map.next_key()? {
+            Some(Field::Ops) => Err(A::Error::duplicate_field(OPS)),
+            None => Ok(ops),
+        }
+    }
+}
+
+struct List<'de> {
+    core: &'de Core,
+    json: &'de Bytes,
+}
+
+impl<'de> DeserializeSeed<'de> for List<'de> {
+    type Value = Result<Vec<Op>>;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
+        from.deserialize_seq(self)
+    }
+}
+
+impl<'de> Visitor<'de> for List<'de> {
+    type Value = Result<Vec<Op>>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a sequence")
     }
 
-    fn take_amount(&mut self) -> Result<i64> {
-        match self.by.take() {
-            None => Ok(1),
-            Some(Amount::Number(number)) => Ok(number),
-            Some(Amount::Text(text)) => {
-                let invalid = |_| Error::invalid("by must be a decimal integer of 64 bits");
-                text.parse().map_err(invalid)
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
+        let max = self.core.store().limits().batch_ops;
+        let mut ops = Vec::new();
+        let mut failure = None;
+        let mut count = 0;
+        while let Some(Object(members)) = &mut list.next_element::<Object<Members<'de>>>()? {
+            pool::spend(OPERATION_NANOS).map_err(A::Error::custom)?;
+            count += 1;
+            if count <= max && failure.is_none() {
+                match members.take_op(self.core, self.json) {
+                    Ok(op) => ops.push(op),
+                    Err(error) => failure = Some(error.at(ops.len())),
+                }
             }
         }
-    }
-
-    fn take_range(&mut self) -> Result<Range> {
-        let start = take_bytes("start", &mut self.start, &mut self.start_b64)?;
-        let mut end = take_bytes("end", &mut self.end, &mut self.end_b64)?;
-        let prefix = take_bytes("prefix", &mut self.prefix, &mut self.prefix_b64)?;
-        let has_bound = start.is_some() || end.is_some() || prefix.is_some();
-        if has_bound == std::mem::take(&mut self.all) {
-            return Err(self.missing(
-                "start, end or prefix, or else all to delete every key of the namespace",
-            ));
+        if let Some(error) = failure {
+            return Ok(Err(error));
         }
-        if std::mem::take(&mut self.include_end) {
-            end = end.as_deref().and_then(end_after);
-        }
-        Ok(Range::new(start, end, prefix))
-    }
-
-    fn refuse_rest(&self) -> Result<()> {
-        let bounds = [
-            &self.start,
-            &self.start_b64,
-            &self.end,
-            &self.end_b64,
-            &self.prefix,
-            &self.prefix_b64,
-        ];
-        let members = [
-            ("key", self.key.is_some() || self.key_b64.is_some()),
-            ("value", self.value.is_some() || self.value_b64.is_some()),
-            ("type", self.r#type.is_some()),
-            ("expiry", self.ttl.is_some() || self.expires_at_ms.is_some()),
-            ("by", self.by.is_some()),
-            (
-                "start, end or prefix",
-                bounds.into_iter().any(Option::is_some),
-            ),
-            ("include_end", self.include_end),
-            ("all", self.all),
-            ("fingerprint", self.fingerprint.is_some()),
-        ];
-        match members.into_iter().find(|(_, is_left)| *is_left) {
-            Some((name, _)) => Err(Error::invalid(format!("{} takes no {name}", self.op))),
-            None => Ok(()),
-        }
-    }
-
-    fn missing(&self, names: &str) -> Error {
-        Error::invalid(format!("{} needs {names}", self.op))
+        Ok(limits::within(Code::LimitExceeded, "limits.batch_ops", max, count).map(|()| ops))
     }
 }

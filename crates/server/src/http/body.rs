@@ -8,20 +8,22 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use firn_api::code::Code;
 use firn_api::text::{self, Enc};
-use firn_replica::tasks;
 use firn_service::budget::UNCOUNTED_BUFFER_BYTES;
 use firn_service::error::{Error, Result};
 use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeScan, Sink};
+use firn_service::reserved_bytes::ReservedBytes;
 use firn_service::{Core, Service};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::task::JoinHandle;
 
-use crate::http::problem;
+use crate::http::filling::Filling;
 use crate::http::request::Request;
-use firn_service::reserved_bytes::ReservedBytes;
+use crate::http::{items, problem};
+
+
+
 
 /// An incoming request body, and the time that the server has waited for it.
 #[derive(Debug)]
@@ -74,6 +76,11 @@ pub(crate) struct Received {
 }
 
 impl Received {
+    /// Waits until there is also room for this many parsed [`items`].
+    pub(crate) async fn reserve_items(&mut self, core: &Core, count: usize) {
+        self.permits.extend(items::reserve(core, count).await);
+    }
+
     /// Takes the bytes. The reservation stays, and covers whatever the caller builds from them.
     pub(crate) fn take(&mut self) -> Bytes {
         std::mem::take(&mut self.bytes)
@@ -430,7 +437,7 @@ struct EntryStream {
 #[derive(Debug)]
 enum State {
     Idle(Box<RangeScan<JsonSink>>),
-    Rendering(JoinHandle<RenderedChunk<JsonSink>>),
+    Rendering(Filling<JsonSink>),
     Done,
 }
 
@@ -440,15 +447,15 @@ impl EntryStream {
             match std::mem::replace(&mut self.state, State::Done) {
                 State::Done => return Poll::Ready(Bytes::new()),
                 State::Idle(scan) => {
-                    self.state = State::Rendering(spawn_fill(scan, CHUNK_BYTES, request))
+                    self.state = State::Rendering(Filling::start(scan, CHUNK_BYTES, request))
                 }
                 State::Rendering(mut job) => {
                     let Poll::Ready(finished) = Pin::new(&mut job).poll(cx) else {
                         self.state = State::Rendering(job);
                         return Poll::Pending;
                     };
-                    // The job is cancelled only when the runtime shuts down. The stream ends without its trailer line.
-                    let Ok(Ok((mut scan, outcome))) = finished else {
+                    // The scan is lost in a shutdown, or after a long overload. The stream ends without its trailer line.
+                    let Ok((mut scan, outcome)) = finished else {
                         return Poll::Ready(Bytes::new());
                     };
                     let mut chunk = std::mem::take(&mut scan.sink.out);
@@ -468,7 +475,8 @@ impl EntryStream {
                         Ok(()) if scan.is_done() => push_end(&mut chunk, &scan),
                         Ok(()) => {
                             scan.sink.out = Vec::with_capacity(CHUNK_BYTES + 4096);
-                            self.state = State::Rendering(spawn_fill(scan, CHUNK_BYTES, request));
+                            self.state =
+                                State::Rendering(Filling::start(scan, CHUNK_BYTES, request));
                         }
                     }
                     return Poll::Ready(ReservedBytes::wrap(chunk.into(), reservation));
@@ -476,43 +484,6 @@ impl EntryStream {
             }
         }
     }
-}
-
-/// A scan and the result of rendering its latest chunk, or an error if the scan was lost at shutdown.
-pub(crate) type RenderedChunk<S> = Result<(Box<RangeScan<S>>, Result<()>)>;
-
-/// Renders the next chunk of a scan in the background.
-pub(crate) fn spawn_fill<S: Sink>(
-    mut scan: Box<RangeScan<S>>,
-    chunk_bytes: usize,
-    request: Option<&Arc<Request>>,
-) -> JoinHandle<RenderedChunk<S>> {
-    if scan.must_wait() {
-        return tasks::spawn(scan.fill_async(chunk_bytes));
-    }
-    let filling = spawn_counted(request, move || {
-        let outcome = scan.fill(chunk_bytes);
-        (scan, outcome)
-    });
-    tasks::spawn(async move {
-        match filling.await.map_err(|_| Error::shutting_down())? {
-            // The chunk may still be empty.
-            (scan, Ok(())) if scan.must_wait() => scan.fill_async(chunk_bytes).await,
-            filled => Ok(filled),
-        }
-    })
-}
-
-/// Runs `work` on the blocking pool and adds its duration to the request's.
-pub(crate) fn spawn_counted<T: Send + 'static>(
-    request: Option<&Arc<Request>>,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
-    let request = request.cloned();
-    tasks::spawn_blocking(move || match request {
-        Some(request) => request.time_processing(work),
-        None => work(),
-    })
 }
 
 fn push_end(out: &mut Vec<u8>, scan: &RangeScan<JsonSink>) {

@@ -9,6 +9,7 @@
 mod admin;
 mod batch;
 mod batch_body;
+mod batch_op;
 pub mod body;
 mod caller;
 pub(crate) mod calls;
@@ -18,6 +19,8 @@ mod command;
 mod console;
 pub mod cors;
 mod dispatch;
+pub(crate) mod filling;
+pub(crate) mod items;
 pub(crate) mod kv;
 pub mod offline_batch;
 pub mod openapi;
@@ -58,6 +61,7 @@ use crate::cluster::Cluster;
 use crate::http::body::{Received, ReplyBody, Upload, drain, receive};
 use crate::http::calls::Calls;
 use crate::http::cors::AllowedOrigins;
+use crate::http::problem::invalid_json;
 use crate::telemetry::metrics::Metrics;
 
 pub(crate) type Reply = Response<ReplyBody>;
@@ -201,6 +205,19 @@ impl RequestHandler {
         body: &mut Upload,
         handle: impl FnOnce(&Core, T, &[u8]) -> Result<U> + Send + 'static,
     ) -> Result<(U, Received)> {
+        let parse = |core: &Core, json: &Bytes| {
+            let parsed = serde_json::from_slice::<T>(json).map_err(|e| invalid_json(json, &e))?;
+            handle(core, parsed, json)
+        };
+        self.parse_body(body, parse).await
+    }
+
+    /// Reads a JSON body, waits for the memory of its items, and parses it.
+    async fn parse_body<U: Send + 'static>(
+        &self,
+        body: &mut Upload,
+        parse: impl FnOnce(&Core, &Bytes) -> Result<U> + Send + 'static,
+    ) -> Result<(U, Received)> {
         let limit = self.service.store().limits().body_bytes;
         let code = Code::BodyTooLarge;
         let name = "limits.body_bytes";
@@ -208,17 +225,11 @@ impl RequestHandler {
         let mut received = receive(&self.service, body, body_timeout, code, name, limit).await?;
         let bytes = received.take();
         let len = bytes.len();
+        let item_count = items::estimate_in_json(&bytes);
+        received.reserve_items(&self.service, item_count).await;
         let parse = move |core: &Core| {
-            let json = text::without_mark(&bytes);
-            let parsed = serde_json::from_slice::<T>(json).map_err(|e| {
-                let detail = if text::is_utf16(json) {
-                    "the body is UTF-16: send UTF-8".into()
-                } else {
-                    format!("the body is not valid for this route: {e}")
-                };
-                Error::new(Code::InvalidJson, detail)
-            })?;
-            handle(core, parsed, json)
+            items::check_json(core, &bytes, item_count)?;
+            parse(core, &bytes.slice_ref(text::without_mark(&bytes)))
         };
         let parse_result = self.service.inline_or_blocking(len, parse).await;
         Ok((parse_result?, received))

@@ -7,7 +7,8 @@ use firn_service::Caller;
 use firn_service::error::{Error, Result};
 
 use crate::http::batch::render_batch;
-use crate::http::batch_body::{BatchBody, Members};
+use crate::http::batch_body::parse_ops;
+use crate::http::batch_op::Members;
 use crate::offline::core_of;
 
 /// Checks the JSON of one operation of a batch.
@@ -15,7 +16,7 @@ use crate::offline::core_of;
 /// # Errors
 /// It is not an object, or a member is unknown or has the wrong type.
 pub fn check_members(op: &[u8]) -> serde_json::Result<()> {
-    serde_json::from_slice::<Object<Members>>(op).map(drop)
+    serde_json::from_slice::<Object<Members<'_>>>(op).map(drop)
 }
 
 /// Applies the body of `POST /v1/batch` to `db`, and returns the body of the reply.
@@ -23,12 +24,8 @@ pub fn check_members(op: &[u8]) -> serde_json::Result<()> {
 /// # Errors
 /// Those of that route.
 pub fn apply(db: &Db, namespace: &str, body: Vec<u8>, durability: Durability) -> Result<Vec<u8>> {
-    let parsed = serde_json::from_slice::<Object<BatchBody>>(&body);
-    drop(body);
-    let Object(parsed) =
-        parsed.map_err(|error| Error::new(Code::InvalidJson, error.to_string()))?;
     let core = core_of(db);
-    let ops = parsed.into_ops(&core)?;
+    let ops = parse_ops(&core, &body.into())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();

@@ -113,3 +113,13 @@ pub(crate) fn etag(version: u64) -> HeaderValue {
     // Digits and quotes are valid in a header.
     HeaderValue::from_maybe_shared(Bytes::from(tag)).unwrap_or(HeaderValue::from_static("\"0\""))
 }
+
+/// The error for a body that its route cannot parse.
+pub(super) fn invalid_json(json: &[u8], error: &serde_json::Error) -> Error {
+    let detail = if firn_api::text::is_utf16(json) {
+        "the body is UTF-16: send UTF-8".into()
+    } else {
+        format!("the body is not valid for this route: {error}")
+    };
+    Error::new(Code::InvalidJson, detail)
+}

@@ -110,9 +110,9 @@ impl Request {
     }
 
     /// Runs `work`, which renders more of the reply, and adds its duration to the processing time.
-    pub(crate) fn time_processing<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(crate) async fn time_processing<T>(&self, work: impl Future<Output = T>) -> T {
         let begin = self.now();
-        let done = work();
+        let done = work.await;
         let elapsed = self.now().saturating_sub(begin);
         if let Some(processing_time) = &mut self.lock().processing_time {
             *processing_time += elapsed;

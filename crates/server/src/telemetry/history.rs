@@ -37,13 +37,15 @@ struct Counters {
     cache: CacheUse,
 }
 
-/// Figures from the operating system. Each is `None` if the system does not report it.
+/// The use of memory, disk and CPUs. A figure is `None` if the system does not report it.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Resources {
     /// Resident memory of the process.
     pub resident_bytes: Option<u64>,
     /// Free space on the disk of the data directory.
     pub disk_free_bytes: Option<u64>,
+    /// How long the oldest job in the work queue had waited, in microseconds.
+    pub queue_delay_us: u64,
 }
 
 /// How well data, indexes and filters fitted in memory during one interval. A hit rate is the fraction of the lookups

@@ -26,18 +26,19 @@ use crate::cluster::Cluster;
 use crate::departures::Departures;
 use crate::task_health::TaskHealth;
 use crate::telemetry::data_disk::DataDisk;
-use crate::telemetry::health;
 use crate::telemetry::history::History;
 use crate::telemetry::metrics::certificates::CertificateCollector;
 use crate::telemetry::metrics::reclaim::ReclaimCollector;
 use crate::telemetry::metrics::shards::{ShardCollector, with_shard_label};
 use crate::telemetry::migrations::{MigrationCollector, Migrations};
+use crate::telemetry::health;
 
 mod cache;
 mod certificates;
 mod reclaim;
 mod shards;
 mod tables;
+mod work_queue;
 
 /// Labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -852,6 +853,8 @@ impl Collector for EngineCollector {
         to.encode_descriptor("client_buffer_bytes", help, None, MetricType::Gauge)?
             .encode_gauge(&(self.core.store().budget().buffer_bytes() as u64))?;
         tables::encode(&mut to, self.core.store().budget().tables())?;
+
+        work_queue::encode(&mut to, self.core.store().pool().queue_stats())?;
 
         let help = "Snapshots kept for further pages of ranges";
         to.encode_descriptor("range_snapshots", help, None, MetricType::Gauge)?

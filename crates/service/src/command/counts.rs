@@ -8,6 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_io::work::waiting;
 use firn_kv::state::key_counts::summary::KeySummary;
 use firn_kv::txn::scan::random_key;
 use firn_kv::{Kv, Transaction};
@@ -322,14 +323,16 @@ impl KeyCounter {
         let Ok(others) = self.members.other_shards() else {
             return (own, 0);
         };
-        let answers = Handle::current().block_on(async {
-            let ask = |shard| {
-                timeout(
-                    KEYSPACE_TIMEOUT,
-                    self.rpc.call_shard(shard, &KeyspaceCall {}),
-                )
-            };
-            join_all(others.iter().copied().map(ask)).await
+        let answers = waiting(|| {
+            Handle::current().block_on(async {
+                let ask = |shard| {
+                    timeout(
+                        KEYSPACE_TIMEOUT,
+                        self.rpc.call_shard(shard, &KeyspaceCall {}),
+                    )
+                };
+                join_all(others.iter().copied().map(ask)).await
+            })
         });
         let answers: Vec<_> = answers.into_iter().flatten().flatten().collect();
         let silent = others.len() - answers.len();

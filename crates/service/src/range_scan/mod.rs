@@ -14,6 +14,7 @@ mod memory;
 mod query;
 mod reader;
 mod scan;
+mod short;
 mod snapshot_table;
 pub(crate) mod snapshots;
 

@@ -9,6 +9,7 @@ use firn_api::code::Code;
 use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
 use firn_engine::ScanOptions;
 use firn_kv::Kv;
+use firn_kv::chunk::Demand;
 use firn_kv::view::collections::{Detail, TypedValues};
 use firn_replica::cancellation::Cancellation;
 use firn_shard::Shards;
@@ -18,12 +19,14 @@ use firn_store::access::{Caller, Right};
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result};
 use firn_store::permit::Permit;
+use firn_store::pool::WorkKind;
 use firn_store::range::{Bounds, span_of};
 use firn_store::store::read::CollectionSnapshot;
 use firn_store::{Store, limits};
 
 use crate::range_scan::query::RangeQuery;
 use crate::range_scan::scan::{RangeScan, Sink, Source};
+use crate::range_scan::short::ShortScan;
 use crate::range_scan::snapshots::Snapshots;
 
 /// How often a count looks whether its client has left.
@@ -131,7 +134,7 @@ impl RangeReader {
         Err(Error::new(Code::Cancelled, detail))
     }
 
-    /// Opens a scan. A page is also read.
+    /// Opens a scan. A page may be read already.
     async fn start_scan<S: Sink>(
         self: &Arc<Self>,
         caller: &Caller,
@@ -164,9 +167,12 @@ impl RangeReader {
                 .backend
                 .scan_barrier(scan.query.consistency)
                 .await?;
+            if self.read_if_short(caller, &mut scan, None).await? {
+                return scan.finish_page(is_page);
+            }
             let range_reader = Arc::clone(self);
             let caller = caller.clone();
-            let read = self.store.blocking(move || {
+            let read = self.store.queue(scan.work_kind(), move || {
                 let (scoped, options) =
                     range_reader.scan_options(&caller, &scan.query, &scan.bounds)?;
                 let snapshot = range_reader.store.snapshot_of(&scoped)?;
@@ -207,20 +213,53 @@ impl RangeReader {
             return Ok(scan);
         }
         let range_reader = Arc::clone(self);
-        let entries = self.scanner.scan_shards(&request).await?;
+        let snapshot = match self.scanner.scan_shards(&request).await? {
+            ShardedEntries::Local(snapshot) => snapshot,
+            ShardedEntries::Complete(chunks) => {
+                scan.source = Source::fetched(chunks, None);
+                return Ok(scan);
+            }
+            ShardedEntries::Streamed(more) => {
+                scan.source = Source::fetched(VecDeque::new(), Some(more));
+                return Ok(scan);
+            }
+        };
+        if self
+            .read_if_short(caller, &mut scan, Some(snapshot.clone()))
+            .await?
+        {
+            return Ok(scan);
+        }
         let caller = caller.clone();
-        self.store
-            .blocking(move || {
-                scan.source = match entries {
-                    ShardedEntries::Local(snapshot) => {
-                        range_reader.local_source(&caller, &scoped, options, snapshot, detail)?
-                    }
-                    ShardedEntries::Complete(chunks) => Source::fetched(chunks, None),
-                    ShardedEntries::Streamed(more) => Source::fetched(VecDeque::new(), Some(more)),
-                };
-                scan.finish_page(is_page)
-            })
-            .await
+        // A scan judges expiry by the time at which it is opened, so that must not wait in the queue.
+        let open = move || range_reader.local_source(&caller, &scoped, options, snapshot, detail);
+        scan.source = self.store.queue(WorkKind::Small, open).await?;
+        Ok(scan)
+    }
+
+    /// Gives a scan all its entries, if they are few.
+    async fn read_if_short<S: Sink>(
+        &self,
+        caller: &Caller,
+        scan: &mut RangeScan<S>,
+        snapshot: Option<CollectionSnapshot>,
+    ) -> Result<bool> {
+        let (scoped, options) = self.scan_options(caller, &scan.query, &scan.bounds)?;
+        let short = ShortScan {
+            kv: Arc::clone(&self.kv),
+            caller: caller.clone(),
+            scoped,
+            options,
+            detail: scan.detail(),
+            demand: Demand::new(scan.query.limit, scan.query.max_bytes),
+            time: scan.time,
+            snapshot,
+        };
+        let Some(chunk) = short.read().await else {
+            return Ok(false);
+        };
+        scan.source = Source::fetched([chunk].into(), None);
+        Ok(true)
     }
 
     /// Checks the permission for a scan whose entries may come from other nodes, and describes it for them.

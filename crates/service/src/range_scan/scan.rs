@@ -1,9 +1,9 @@
 //! A scan in progress.
 //!
-//! A [`RangeScan`] runs on the blocking pool one chunk at a time, and holds no thread while the front end sends the
+//! A [`RangeScan`] runs in the work queue one chunk at a time, and holds no thread while the front end sends the
 //! chunk. Dropping it frees the engine's scan. Entries go to the front end's [`Sink`], which encodes them in place.
 //!
-//! The entries of other shards and of kept snapshots are fetched asynchronously, between the runs on the blocking pool.
+//! The entries of other shards and of kept snapshots are fetched asynchronously, between those runs.
 //!
 //! A scan pauses in the same way at its first [overdue](firn_store::store::overdue) key. It cannot start again, so it
 //! then leaves out the overdue keys that have lapsed, and keeps those that were written since its snapshot.
@@ -17,9 +17,10 @@ use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::{Detail, TypedValues};
 use firn_shard::scan::range::ChunkSource;
 use firn_store::Store;
-use firn_store::error::{Error, Result};
+use firn_store::error::Result;
 use firn_store::fingerprint::{EntryHash, Fingerprint};
 use firn_store::permit::Permit;
+use firn_store::pool::{SMALL_WORK_NANOS, WorkKind};
 use firn_store::range::{Bounds, EntryRef, Range, RangeIter, end_after, span_of};
 use firn_store::store::overdue::{MAX_EXPIRY_WAIT, ReadTime};
 use firn_store::store::read::CollectionSnapshot;
@@ -29,8 +30,8 @@ use crate::range_scan::memory::ScanMemory;
 use crate::range_scan::query::RangeQuery;
 use crate::range_scan::snapshots::OpenSnapshot;
 
-/// A count leaves the blocking pool after this many entries, so that it can be cancelled.
-const COUNT_STEP: u64 = 16_384;
+
+
 
 /// Receives the entries of a scan.
 pub trait Sink: Send + 'static {
@@ -134,7 +135,7 @@ pub struct RangeScan<S> {
     hash: Option<EntryHash>,
     /// Whether a limit has ended the scan before the end of its range.
     has_more: bool,
-    time: ReadTime,
+    pub(super) time: ReadTime,
     expiry_wait: ExpiryWait,
     entries_left: u64,
     bytes_left: u64,
@@ -237,23 +238,31 @@ impl<S: Sink> RangeScan<S> {
     }
 
     /// Whether the scan must wait for other nodes, expiry or memory. Only [`RangeScan::fill_async`] does that.
-    pub fn must_wait(&self) -> bool {
+    fn must_wait(&self) -> bool {
         matches!(self.source, Source::Fetched { more: Some(_), .. })
             || self.expiry_wait == ExpiryWait::Needed
             || self.memory.must_wait()
     }
 
-    /// Scans until the sink holds `chunk_bytes`, or the scan ends or must wait. Blocks.
-    ///
-    /// # Errors
-    /// Any error of the engine or of the sink; or the scan [must wait](RangeScan::must_wait).
-    pub fn fill(&mut self, chunk_bytes: usize) -> Result<()> {
-        if self.must_wait() {
-            let detail = "a scan that must wait cannot be read by a blocking call";
-            return Err(Error::new(Code::Internal, detail));
+    /// Whether the next step only encodes a few entries that are in memory.
+    fn is_next_step_small(&self) -> bool {
+        match &self.source {
+            Source::Local(..) => false,
+            Source::Fetched { chunks, .. } => {
+                let nanos: usize = chunks.iter().map(Chunk::nanos_to_encode).sum();
+                nanos <= SMALL_WORK_NANOS
+            }
+            Source::Done => true,
         }
-        let gate = self.store.read_gate().clone();
-        gate.scope(|| self.fill_from_source(chunk_bytes))
+    }
+
+    /// Like [`RangeScan::fill_async`], if that needs neither a wait nor much work.
+    pub fn try_fill(&mut self, chunk_bytes: usize) -> Option<Result<()>> {
+        if self.must_wait() || !self.is_next_step_small() {
+            return None;
+        }
+        let outcome = self.fill_from_source(chunk_bytes);
+        (outcome.is_err() || !self.must_wait()).then_some(outcome)
     }
 
     /// Takes the memory that the last chunk has reserved. Keep it until the chunk is sent.
@@ -261,10 +270,10 @@ impl<S: Sink> RangeScan<S> {
         self.memory.take_for_chunk(self.is_done())
     }
 
-    /// Like [`RangeScan::fill`], for any scan and without blocking. Returns the scan and the result.
+    /// Scans until the sink holds `chunk_bytes`, or the scan ends. Returns the scan and the result.
     ///
     /// # Errors
-    /// The scan is lost, because the server is shutting down.
+    /// The scan is lost, because the server is overloaded or shutting down, or its client has left.
     pub async fn fill_async(
         mut self: Box<Self>,
         chunk_bytes: usize,
@@ -272,12 +281,16 @@ impl<S: Sink> RangeScan<S> {
         let store = Arc::clone(&self.store);
         loop {
             let mut outcome = self.fetch().await;
-            if outcome.is_ok() {
+            let is_for_client = self.sink.is_for_client();
+            if outcome.is_ok() && is_for_client && self.is_next_step_small() {
+                outcome = self.fill_from_source(chunk_bytes);
+            } else if outcome.is_ok() {
+                let kind = self.work_kind();
                 let fill = move || {
                     let outcome = self.fill_from_source(chunk_bytes);
                     Ok((self, outcome))
                 };
-                (self, outcome) = store.blocking(fill).await?;
+                (self, outcome) = store.queue(kind, fill).await?;
             }
             if outcome.is_err() || self.is_done() || self.sink.waiting_bytes() >= chunk_bytes {
                 return Ok((self, outcome));
@@ -342,7 +355,7 @@ impl<S: Sink> RangeScan<S> {
         Ok(())
     }
 
-    /// Scans until the sink holds `chunk_bytes`, the scan ends, more entries must be fetched, or a count pauses.
+    /// Scans until the sink holds `chunk_bytes`, the scan ends, or it must wait.
     fn fill_from_source(&mut self, chunk_bytes: usize) -> Result<()> {
         if let Some(permit) = &mut self.permit
             && !matches!(self.source, Source::Done)
@@ -436,11 +449,17 @@ impl<S: Sink> RangeScan<S> {
                 entry.key.clone_into(self.last_key.get_or_insert_default());
             }
             self.unfinished = unfinished;
-            if self.query.count_only && self.count.is_multiple_of(COUNT_STEP) {
-                break;
-            }
         }
         Ok(())
+    }
+
+    /// A task of the server must not be refused.
+    pub(super) fn work_kind(&self) -> WorkKind {
+        if self.sink.is_for_client() {
+            WorkKind::Read
+        } else {
+            WorkKind::Other
+        }
     }
 
     pub(super) fn detail(&self) -> Detail {
@@ -455,7 +474,7 @@ impl<S: Sink> RangeScan<S> {
     /// Sends the entries of a page to the sink, until it ends or must wait. Blocks.
     pub(super) fn finish_page(mut self, is_page: bool) -> Result<Self> {
         while is_page && !self.is_done() && !self.must_wait() {
-            self.fill(usize::MAX)?;
+            self.fill_from_source(usize::MAX)?;
         }
         Ok(self)
     }

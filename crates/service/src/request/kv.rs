@@ -16,14 +16,18 @@ use firn_kv::view::content::{content_of, get_content};
 use firn_replica::transport::BoxFuture;
 use firn_store::access::Right;
 use firn_store::backend::Consistency;
-use firn_store::backend::cold::{Depth, read_overlapped, try_read};
+use firn_store::backend::cold::{Depth, read_overlapped};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::idempotency::IdempotencyKey;
 use firn_store::limits::{self, check_reply_bytes};
+use firn_store::pool::{ENTRY_NANOS, LOOKUP_NANOS, nanos_of_bytes, spend, try_inline};
 use firn_store::store::overdue::{FirstDeadline, MAX_EXPIRY_WAIT};
 
 use crate::service::{Core, Service};
+
+
+
 
 /// How a put stores its value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -132,7 +136,7 @@ impl Service {
             let work = move |_: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
                 read_content(db, ns, &key, first)
             };
-            let read = self.read_consistently(namespace, consistency, true, work);
+            let read = self.read_consistently(namespace, consistency, work);
             let entry = read.await;
             if !self.store().is_sharded() {
                 return entry;
@@ -170,11 +174,12 @@ impl Service {
             if !self.store().is_sharded() {
                 let read = Arc::clone(&keys);
                 let work = move |core: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
+                    spend(read.len() * LOOKUP_NANOS)?;
                     read_overlapped(db, ns, &read, Depth::Value, || {
                         core.multi_get_now(db, ns, &read, first)
                     })
                 };
-                let read = self.read_consistently(namespace, consistency, false, work);
+                let read = self.read_consistently(namespace, consistency, work);
                 let entries = read.await;
                 if !self.store().is_sharded() {
                     break 'read entries?;
@@ -244,18 +249,17 @@ impl Service {
         Ok(())
     }
 
-    /// Runs `work` on a state that satisfies `consistency`. `inline` marks a point read, which is first tried on this
-    /// thread. `work` records the deadlines of the keys that it finds, and runs again if one is overdue.
+    /// Runs `work` on a state that satisfies `consistency`. It records the deadlines of the keys that it finds,
+    /// and runs again if one is overdue.
     async fn read_consistently<T, F>(
         &self,
         namespace: &str,
         consistency: Consistency,
-        inline: bool,
         work: F,
     ) -> Result<T>
     where
         T: Send + 'static,
-        F: Fn(&Core, &Db, &Namespace, &FirstDeadline) -> Result<T> + Clone + Send + 'static,
+        F: Fn(&Core, &Db, &Namespace, &FirstDeadline) -> Result<T> + Clone + Send + Sync + 'static,
     {
         let store = &self.store().backend;
         let mut attempt = 0;
@@ -267,21 +271,17 @@ impl Service {
         };
         loop {
             let point = store.begin_read(namespace, consistency, attempt).await?;
-            let tried = if inline {
-                try_read(|| work(self, &point.db, &point.namespace))
-            } else {
-                None
-            };
-            let (value, deadline_ms) = if let Some(read) = tried {
-                read
-            } else {
-                let core = Core::clone(self);
-                let db = Db::clone(&point.db);
-                let namespace = point.namespace.clone();
-                let work = work.clone();
-                self.store()
-                    .blocking(move || Ok(work(&core, &db, &namespace)))
-                    .await?
+            let (value, deadline_ms) = match try_inline(|| work(self, &point.db, &point.namespace))
+            {
+                Ok(read) => read,
+                Err(obstacle) => {
+                    let core = Core::clone(self);
+                    let db = Db::clone(&point.db);
+                    let namespace = point.namespace.clone();
+                    let work = work.clone();
+                    let read = Arc::new(move || Ok(work(&core, &db, &namespace)));
+                    self.store().pool().continue_read(obstacle, read).await?
+                }
             };
             if !has_waited && let Some(time) = self.store().overdue_at(deadline_ms, consistency) {
                 drop(point);
@@ -391,9 +391,11 @@ impl Core {
             let content = get_content(db, &snapshot, namespace, key)?;
             first.record(content.as_ref().and_then(|found| found.entry.expires_at_ms));
             require_content(content.as_ref()).map_err(|e| e.at(found.len()))?;
-            bytes += content
+            let entry_bytes = content
                 .as_ref()
-                .map_or(0, |it| key.len() + it.entry.value.len()) as u64;
+                .map_or(0, |it| key.len() + it.entry.value.len());
+            spend(ENTRY_NANOS + nanos_of_bytes(entry_bytes))?;
+            bytes += entry_bytes as u64;
             check_reply_bytes(self.store().limits(), bytes)?;
             found.push(content);
         }

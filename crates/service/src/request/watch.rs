@@ -21,12 +21,14 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::watch::{EventCursor, Step, WatchPosition};
 use firn_engine::{Change, SeqNo, Watch, WatchBatch, WatchEvent, WatchOptions};
+use firn_io::{nowait, work};
 use firn_kv::view::collections::typed_value;
 use firn_kv::view::content::has_content_in_subkeys;
 use firn_store::backend::is_system;
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use firn_store::limits;
 use firn_store::permit::Permit;
+use firn_store::pool::{nanos_of_bytes, try_inline};
 use firn_store::range::Range;
 pub use firn_store::watch::client::{Transport, WatchClient};
 use firn_store::watch::contact::{catch_up, cut_off};
@@ -91,6 +93,8 @@ pub struct Feed<S> {
     watch: Watch,
     /// Set while the index tells this feed which batches to read.
     subscription: Option<Subscription>,
+    /// Whether the batch that the index has named is still to be read, because that needed the blocking pool.
+    is_step_due: bool,
     batch: Option<OpenBatch>,
     memory: Memory,
     huge_change: Option<HugeChange>,
@@ -173,11 +177,13 @@ impl<S: Sink> Feed<S> {
             if self.sink.waiting_bytes() >= chunk_bytes || skipped >= MAX_SKIPPED_BATCHES {
                 return Ok(false);
             }
-            if self.follow_index() {
+            if !self.is_step_due && self.follow_index() {
                 return Ok(true);
             }
             let start = self.watch.tell();
-            match self.watch.step()? {
+            let step = self.watch.step();
+            self.is_step_due = step.is_err();
+            match step? {
                 Step::Batch(batch) => {
                     self.batch = Some(OpenBatch {
                         cursor: batch.events().place(),
@@ -198,6 +204,10 @@ impl<S: Sink> Feed<S> {
 
     /// Delivers the changes of a batch. Returns `false` if the chunk ends here.
     fn deliver(&mut self, mut open: OpenBatch, chunk_bytes: usize) -> Result<bool> {
+        if !work::fits_limit(nanos_of_bytes(open.batch.memory_bytes())) {
+            self.batch = Some(open);
+            return Ok(false);
+        }
         if open.reservation.is_none() && self.must_reserve(open.counted_bytes) {
             open.reservation = self.try_reserve(open.counted_bytes);
             if open.reservation.is_none() {
@@ -226,6 +236,11 @@ impl<S: Sink> Feed<S> {
             {
                 let has_values = self.sink.wants_values();
                 has_read_string = has_values && has_content_in_subkeys(value);
+                if has_read_string && nowait::is_active() {
+                    nowait::refuse();
+                    self.batch = Some(open);
+                    return Ok(false);
+                }
                 (string, kind) =
                     typed_value(&self.core.store().engine(), &event, key, value, has_values)?;
                 *value = &string;
@@ -349,6 +364,25 @@ impl<S: Sink> Feed<S> {
         true
     }
 
+    fn fill_if_room(&mut self) -> Result<bool> {
+        match self.memory {
+            Memory::Wanted(_) => Ok(false),
+            _ => self.fill(CHUNK_BYTES),
+        }
+    }
+
+    /// Frees what a fill has used. Returns whether the feed has caught up, and will learn of new changes.
+    fn end_fill(&mut self, filled: Result<bool>, runtime: &Handle) -> Result<bool> {
+        if matches!(self.memory, Memory::Granted(_)) {
+            self.memory = Memory::Counted;
+        }
+        if self.core.store().is_node() {
+            // Only the few feeds that are reading may hold entries of the Raft log.
+            self.watch.rest();
+        }
+        Ok(filled? && self.subscribe(runtime))
+    }
+
     /// Subscribes a feed that has caught up to the index. Returns `false` if it has fallen behind again.
     fn subscribe(&mut self, runtime: &Handle) -> bool {
         if self.subscription.is_none() {
@@ -400,27 +434,20 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
             times.postpone();
         }
         let runtime = Handle::current();
-        // The semaphore is never closed.
-        let permit = core.store().watches.polling.acquire().await;
-        let filling = core.store().run_blocking(move || {
-            let outcome = match feed.memory {
-                Memory::Wanted(_) => Ok(false),
-                _ => feed.fill(CHUNK_BYTES),
-            };
-            if matches!(feed.memory, Memory::Granted(_)) {
-                feed.memory = Memory::Counted;
-            }
-            if feed.core.store().is_node() {
-                // Only the few feeds that are reading may hold entries of the Raft log.
-                feed.watch.rest();
-            }
-            let outcome = outcome.map(|caught_up| caught_up && feed.subscribe(&runtime));
-            (feed, outcome)
-        });
-        // No result means that the server is shutting down. The stream closes without an end event.
-        let (back, outcome) = filling.await?;
-        drop(permit);
-        feed = back;
+        let outcome;
+        if let Ok(filled) = try_inline(|| feed.fill_if_room()) {
+            outcome = feed.end_fill(filled, &runtime);
+        } else {
+            // The semaphore is never closed.
+            let _permit = core.store().watches.polling.acquire().await;
+            let filling = core.store().run_blocking(move || {
+                let filled = feed.fill_if_room();
+                let outcome = feed.end_fill(filled, &runtime);
+                (feed, outcome)
+            });
+            // No result means that the server is shutting down. The stream closes without an end event.
+            (feed, outcome) = filling.await?;
+        }
         let (caught_up, has_ended) = match outcome {
             Ok(caught_up) if core.store().is_draining() && !caught_up => {
                 feed.sink.end(feed.progress.into());
@@ -483,6 +510,7 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
             }
         }
         if !caught_up {
+            tokio::task::coop::consume_budget().await;
             continue;
         }
         feed.watch.rest();
@@ -606,6 +634,7 @@ impl Service {
                     sink,
                     core: Core::clone(&service),
                     subscription: None,
+                    is_step_due: false,
                     progress: watch.next_version().0 - 1,
                     watch,
                     batch: None,

@@ -24,6 +24,7 @@ use firn_store::backend::Node;
 use firn_store::backend::cold::try_read;
 pub use firn_store::backend::write::{INLINE_WRITE_BYTES, durability_name};
 use firn_store::error::Result;
+use firn_store::pool::WorkKind;
 pub use firn_store::store::Parts;
 
 use crate::command::blocking::Waiters;
@@ -296,7 +297,9 @@ impl Core {
             return work(self);
         }
         let core = self.clone();
-        self.store().blocking(move || work(&core)).await
+        self.store()
+            .queue(WorkKind::Write, move || work(&core))
+            .await
     }
 
     /// Runs `read` inline if its data is in memory, and on the blocking pool otherwise. It may run twice.
@@ -311,7 +314,9 @@ impl Core {
             return result;
         }
         let core = self.clone();
-        self.store().blocking(move || read(&core)).await
+        self.store()
+            .queue(WorkKind::Small, move || read(&core))
+            .await
     }
 }
 

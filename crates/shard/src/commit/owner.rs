@@ -13,6 +13,7 @@ use firn_store::backend::cold::{Depth, read_overlapped};
 use firn_store::backend::history::has_change;
 use firn_store::backend::{Consistency, find_namespace};
 use firn_store::error::{Error, Result};
+use firn_store::pool::WorkKind;
 use firn_store::range::RangeIter;
 use firn_store::store::overdue::ReadTime;
 use firn_store::store::system::subkey_namespace_name;
@@ -132,7 +133,7 @@ impl EntriesCall {
         committer: &Arc<Committer>,
     ) -> Result<(SeqNo, Vec<Option<Stored>>)> {
         let (view, namespace) = committer.settled_view(&self.namespace, &self.keys).await?;
-        let read = committer.store.blocking(move || {
+        let read = committer.store.queue(WorkKind::Small, move || {
             let read = || self.read(&view, &namespace);
             read_overlapped(&view.db, &namespace, &self.keys, Depth::Metadata, read)
         });
@@ -201,7 +202,9 @@ impl Serve for SubkeysCall {
         let read = || {
             let call = Arc::clone(&call);
             let view = committer.members.shard_view();
-            committer.store.blocking(move || call.read(&view?))
+            committer
+                .store
+                .queue(WorkKind::Small, move || call.read(&view?))
         };
         // The version identifies the subkeys, so a node that has it needs no barrier.
         if call.metadata.is_some()
@@ -272,7 +275,7 @@ impl Serve for ValidateCall {
 
     async fn serve(self, committer: &Arc<Committer>) -> Result<Self::Reply> {
         let (view, namespace) = committer.settled_view(&self.namespace, &self.keys).await?;
-        let check = committer.store.blocking(move || {
+        let check = committer.store.queue(WorkKind::Small, move || {
             let mut absent = Vec::new();
             for (key, version) in self.keys.iter().zip(&self.versions) {
                 if version_of(&view, &namespace, key)? != *version {

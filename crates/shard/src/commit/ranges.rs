@@ -20,9 +20,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::key::NamespaceId;
 use firn_engine::{ReadSet, SeqNo};
-use firn_replica::planted::{
-    Bug, {self},
-};
+use firn_replica::planted::{self, Bug};
 use firn_replica::shard::operations::deleted_span;
 use firn_replica::shard::{Blocker, Intent, ShardId, Span, SpanMap, TxnId};
 use firn_replica::tasks::try_join_all;
@@ -30,6 +28,7 @@ use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
 use firn_store::backend::read_error;
 use firn_store::error::{Error, Result};
+use firn_store::pool::WorkKind;
 use firn_store::txn::scans::Examined;
 
 use crate::commit::Committer;
@@ -148,9 +147,9 @@ impl Serve for CheckRangesCall {
                 range.since,
             );
         }
-        let check = committer
-            .store
-            .blocking(move || view.db.is_unchanged(&reads).map_err(read_error));
+        let check = committer.store.queue(WorkKind::Small, move || {
+            view.db.is_unchanged(&reads).map_err(read_error)
+        });
         if check
             .await
             .map_err(|error| committer.store.explain_closed(error))?

@@ -18,6 +18,7 @@ use firn_replica::wire::{Reader, Wire};
 use firn_store::backend::cold::try_read;
 use firn_store::backend::{Consistency, read_error};
 use firn_store::error::{Error, Result};
+use firn_store::pool::WorkKind;
 
 use crate::routing::owners::Retry;
 use crate::rpc::message::{Serve, call, kind};
@@ -170,7 +171,9 @@ impl Scanner {
                 entry
             } else {
                 let key = key.clone();
-                self.store.blocking(move || read(&view, &key)).await
+                self.store
+                    .queue(WorkKind::Small, move || read(&view, &key))
+                    .await
             };
             let entry = entry.map_err(|error| self.store.explain_closed(error))?;
             let deadline_ms = entry.as_ref().and_then(|found| found.entry.expires_at_ms);

@@ -48,8 +48,8 @@ impl Scanner {
             keys_only: true,
             ..span.scan_options()
         };
-        let may_have_overdue_key = self.store.blocking(move || {
-            let mut scan = db.scan(&namespace, options).map_err(read_error)?;
+        let may_have_overdue_key = self.store.pool().read(move || {
+            let mut scan = db.scan(&namespace, options.clone()).map_err(read_error)?;
             for _ in 0..MAX_PROBED_KEYS {
                 if !scan.next().map_err(read_error)? {
                     return Ok(false);

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use firn_store::error::{Error, Result};
+use firn_store::pool::WorkKind;
 
 use crate::scan::Scanner;
 use crate::scan::pins::Pin;
@@ -34,7 +35,7 @@ impl Scanner {
             }
             Ok(lapsed)
         };
-        self.store.blocking(select).await
+        self.store.queue(WorkKind::Small, select).await
     }
 
     /// Waits for the horizon, and returns those of the `overdue` keys that it has passed.

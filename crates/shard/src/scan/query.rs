@@ -12,6 +12,7 @@ use firn_replica::shard::{Span, SpanMap, TxnId};
 use firn_replica::wire_struct;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
+use firn_store::pool::WorkKind;
 use firn_store::txn::write_set::WriteSet;
 
 use crate::rpc::message::Call;
@@ -148,7 +149,7 @@ impl Scanner {
             let query = Arc::clone(&query);
             let found = self
                 .store
-                .blocking(move || scanner.run_query(&pin, &*query))
+                .queue(WorkKind::Read, move || scanner.run_query(&pin, &*query))
                 .await;
             found.map_err(|error| self.store.explain_closed(error))
         };

@@ -236,10 +236,15 @@ impl Scanner {
         selection: Selection,
     ) -> Result<Vec<Portion>> {
         let scanner = Arc::clone(self);
-        let read = self.store.blocking(move || {
+        let read = self.store.pool().read(move || {
             let mut overdue = Deadlines::new();
             let portions = scanner.read_spans(&pin, &committed, &selection, &mut overdue)?;
-            Ok((portions, overdue, pin, selection.namespace))
+            Ok((
+                portions,
+                overdue,
+                Arc::clone(&pin),
+                selection.namespace.clone(),
+            ))
         });
         let (mut portions, overdue, pin, namespace) = read
             .await

@@ -274,7 +274,8 @@ impl Scanner {
                     let scanner = Arc::clone(self);
                     let read = self
                         .store
-                        .blocking(move || scanner.read_local(&data, &span, &selection));
+                        .pool()
+                        .read(move || scanner.read_local(&data, &span, &selection));
                     read.await.map_err(|error| self.store.explain_closed(error))
                 }
                 Data::Sharded { pinned, owners } => {

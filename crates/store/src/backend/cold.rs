@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use firn_engine::{Db, Namespace};
 use firn_io::clock::Clock;
-use firn_io::nowait::NoWait;
+use firn_io::nowait::{self, NoWait};
 
 use super::Backend;
 
@@ -82,7 +82,7 @@ pub fn read_overlapped<T>(
     depth: Depth,
     read: impl Fn() -> T,
 ) -> T {
-    if keys.len() > 1 {
+    if keys.len() > 1 && !nowait::is_active() {
         if let Some(result) = try_read(&read) {
             return result;
         }

@@ -4,6 +4,7 @@
 use firn_api::code::Code;
 use firn_engine::options::MAX_NAMESPACE_BYTES;
 use firn_engine::{DEFAULT_NAMESPACE, Db, Error as EngineError};
+use firn_io::work::waiting;
 use firn_replica::transport::BoxFuture;
 use firn_replica::{Error as ReplicaError, Outcome, Write};
 use tokio::runtime::Handle;
@@ -36,7 +37,9 @@ impl Backend {
     pub fn create_namespace_blocking(&self, name: &str) -> Result<bool> {
         match self {
             Self::Local { db, .. } => create_local(db, name),
-            Self::Node(node) => Handle::current().block_on(create_replicated(&**node, name)),
+            Self::Node(node) => {
+                waiting(|| Handle::current().block_on(create_replicated(&**node, name)))
+            }
         }
     }
 
@@ -62,7 +65,7 @@ impl Backend {
     pub(crate) fn require_format_version(&self, version: u16) -> Result<()> {
         let raised = self.db().need_format_level(version);
         if let (Err(EngineError::FormatLevel { .. }), Self::Node(node)) = (&raised, self) {
-            match Handle::current().block_on(node.upgrade(version)) {
+            match waiting(|| Handle::current().block_on(node.upgrade(version))) {
                 // Return the engine's error, which explains how to upgrade the cluster.
                 Err(ReplicaError::NotLeader { .. }) => {}
                 upgraded => return Ok(upgraded.map(drop)?),

@@ -1,6 +1,7 @@
 //! Handles to writes in flight.
 
 use firn_engine::Commit;
+use firn_io::work::waiting;
 use firn_replica::cancellation::Cancellation;
 use firn_replica::tasks;
 use tokio::sync::oneshot;
@@ -92,7 +93,7 @@ impl Ticket {
                 Ok(WriteOutcome { index: 0, commit })
             }
             Self::Node(receiver) => {
-                let receiver = receiver.blocking_recv();
+                let receiver = waiting(|| receiver.blocking_recv());
                 receiver.unwrap_or_else(|_| Err(unacknowledged(None)))
             }
         }

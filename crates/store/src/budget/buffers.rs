@@ -3,12 +3,17 @@
 //! | Use | While the pool is less full than | Otherwise |
 //! |---|---|---|
 //! | large buffers that a connection keeps for speed | a quarter | it uses small ones |
+//! | the parsed items of requests | half | one request goes on, and the others wait |
 //! | medium replies, streamed ranges, what stalled clients hold | three quarters | half of the limit serves |
 //! | replies to writes that fit nowhere else | all | such writes are refused beforehand |
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
+use firn_replica::transport::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
 
 use super::Budget;
 use crate::error::Result;
@@ -19,6 +24,8 @@ pub const UNCOUNTED_BUFFER_BYTES: usize = 16 << 10;
 const LARGE_BUFFERS_BYTES: usize = 512 << 10;
 /// A reply that fits nowhere takes at most this part of the pool, so that one slow client stops no writes.
 const OVERFLOW_DIVISOR: usize = 16;
+/// How often a request that waits to be parsed looks for room.
+const PARSE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Budget {
     /// The bytes of the pool that are in use.
@@ -60,6 +67,22 @@ impl Budget {
             None if self.fits_in_half(bytes) => self.reserve_body(bytes),
             None => Err(self.exhausted()),
         }
+    }
+
+    /// Waits for room for the parsed form of a request. Whoever has such room needs no more of it, and does not wait
+    /// for a client, so this ends.
+    pub fn reserve_parsed(&self, bytes: usize) -> BoxFuture<'_, Option<OwnedSemaphorePermit>> {
+        Box::pin(async move {
+            let mut alone = pin!(Arc::clone(&self.0.large_request).acquire_owned());
+            loop {
+                if let Some(permit) = self.take_buffer(bytes, 2) {
+                    return Some(permit);
+                }
+                if let Ok(permit) = timeout(PARSE_RETRY_INTERVAL, &mut alone).await {
+                    return permit.ok();
+                }
+            }
+        })
     }
 
     /// Call this before a write that may have a large reply.

@@ -37,21 +37,22 @@ use firn_io::rng::Entropy;
 use firn_replica::index_marks::Coverage;
 use firn_replica::task_report::TaskReporter;
 
-use crate::access::DEFAULT_USER;
-use crate::access::{Access, Settings};
+use crate::access::{Access, DEFAULT_USER, Settings};
 use crate::agreement::{ACCESS_CONTROL, NodeSettings, PASSWORD_FILE, USERS_FILE};
-use crate::backend::cold::try_read;
 use crate::backend::write::INLINE_WRITE_BYTES;
 use crate::backend::{Backend, DbRef, Node};
 use crate::budget::Budget;
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, checked_expiry};
 use crate::limits::Watches;
-use crate::pool::Pool;
+use crate::pool::{Pool, WorkKind};
 use crate::standing::Standing;
 use crate::txn::executor::{Executor as TxnExecutor, WAKEUP_TASK};
 use crate::watch::index::{DISPATCH_TASK, WatchIndex};
 use crate::watch::memory::WatchMemory;
+
+
+
 
 /// Jobs on the blocking pool read large values of `limits.inflight_bytes / READ_GATE_DIVISOR` at once.
 const READ_GATE_DIVISOR: u64 = 2;
@@ -395,22 +396,19 @@ impl Store {
         }
     }
 
-    /// Runs `read` inline if its data is in memory, and on the blocking pool otherwise. It may run twice.
+    /// Runs the fallible `work` of a request in the [work queue](Pool::queue).
     ///
     /// # Errors
-    /// An error of `read`, or the server is shutting down.
-    pub async fn read_inline_or_blocking<T: Send + 'static>(
-        self: &Arc<Self>,
-        read: impl Fn(&Self) -> Result<T> + Send + 'static,
+    /// Those of `work` and of the queue.
+    pub async fn queue<T: Send + 'static>(
+        &self,
+        kind: WorkKind,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        if let Some(result) = try_read(|| read(self)) {
-            return result;
-        }
-        let store = Arc::clone(self);
-        self.blocking(move || read(&store)).await
+        self.pool.queue(kind, work).await?
     }
 
-    /// Runs `work` on the blocking pool.
+    /// Runs the server's own `work` on the blocking pool, outside the work queue.
     ///
     /// # Errors
     /// An error of `work`, or the server is shutting down.
@@ -431,7 +429,7 @@ impl Store {
         self.pool.run_boxed(Box::new(work)).await.ok()
     }
 
-    /// Runs `work` inline if it handles at most [`INLINE_WRITE_BYTES`], and on the blocking pool otherwise.
+    /// Runs `work` inline if it handles at most [`INLINE_WRITE_BYTES`], and in the work queue otherwise.
     ///
     /// # Errors
     /// Those of `work`.
@@ -443,7 +441,7 @@ impl Store {
         if bytes <= INLINE_WRITE_BYTES {
             return work();
         }
-        self.blocking(work).await
+        self.queue(WorkKind::Write, work).await
     }
 }
 

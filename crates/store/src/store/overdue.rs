@@ -16,17 +16,21 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{ReadSet, SeqNo};
+use firn_replica::cancellation::shielded;
 use firn_replica::transport::BoxFuture;
 use tokio::time::{sleep, timeout};
 
 use crate::backend::batch::Batch;
-use crate::backend::cold::try_read;
 use crate::backend::expiry::{EXPIRY_INTERVAL, RETRY_LIMIT};
 use crate::backend::{Consistency, read_error};
 use crate::backoff::Backoff;
 use crate::error::{Error, RETRY_LATER_MS, Result};
+use crate::pool::{LOOKUP_NANOS, spend};
 use crate::store::Store;
 use crate::store::read::CollectionSnapshot;
+
+
+
 
 /// A limit for [`Store::wait_for_expiry`] that outlasts every hold.
 pub const MAX_EXPIRY_WAIT: Duration = RETRY_LIMIT.saturating_add(Duration::from_secs(5));
@@ -173,6 +177,7 @@ impl Store {
             let db = self.engine().clone();
             let conditions = batch.conditions().to_vec();
             let read = move || {
+                spend(conditions.len() * LOOKUP_NANOS)?;
                 let namespaces = db.namespaces();
                 let deadlines = conditions.iter().filter_map(|required| {
                     let namespace = namespaces.iter().find(|it| it.id() == required.namespace)?;
@@ -180,14 +185,9 @@ impl Store {
                     let found = db.get_part(namespace, &required.key, SeqNo::ZERO, &|_| 0..0);
                     found.ok()??.entry.expires_at_ms
                 });
-                deadlines.min()
+                Ok(deadlines.min())
             };
-            let is_point_read = batch.conditions().len() == 1;
-            let deadline_ms = if is_point_read && let Some(deadline_ms) = try_read(&read) {
-                deadline_ms
-            } else {
-                self.pool().run(read).await?
-            };
+            let deadline_ms = shielded(self.pool().read(read)).await?;
             match self.overdue_at(deadline_ms, Consistency::Linearizable) {
                 Some(time) => self.wait_for_expiry(time, MAX_EXPIRY_WAIT).await,
                 None => Ok(()),

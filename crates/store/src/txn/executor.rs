@@ -22,16 +22,19 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::backend::Backend;
 use crate::backend::batch::Batch;
-use crate::backend::write::{PendingCommit, Receipt, WriteMode};
+use crate::backend::write::{PendingCommit, Receipt, WriteMode, INLINE_WRITE_BYTES};
 use crate::backpressure::{Backpressure, is_overload};
 use crate::error::{Result, client_left, unacknowledged};
-use crate::pool::Pool;
+use crate::pool::{Pool, WorkKind};
 use crate::txn::group::Group;
 pub use crate::txn::group::is_caused_by_content;
 use crate::txn::job::{Finished, Job, JobOptions, JobStep, Member, Turn, Txn};
 use crate::txn::latch::Latches;
 use crate::txn::reservation::Reservations;
 use crate::txn::waiters::{KeyName, Waiters};
+
+
+
 
 /// The name of the task that wakes blocked jobs.
 pub const WAKEUP_TASK: &str = "blocked_client_wakeup";
@@ -290,9 +293,16 @@ impl Executor {
         }
         let mut own = batch.take().ok_or_else(|| self.pool.lost_job())?;
         let store = self.store.clone();
+        let kind = if own.encoded_len() > INLINE_WRITE_BYTES {
+            WorkKind::Write
+        } else {
+            WorkKind::Small
+        };
         let (pending, own) = self
             .pool
-            .run(move || (store.begin_write_blocking(&mut own, mode), own))
+            .queue(kind, move || {
+                (store.begin_write_blocking(&mut own, mode), own)
+            })
             .await?;
         *batch = Some(own);
         pending

@@ -8,15 +8,14 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::{Durability, ExpiryHold};
 use firn_replica::cancellation::Cancellation;
-use firn_replica::planted::{
-    Bug, {self},
-};
+use firn_replica::planted::{self, Bug};
 use tokio::time::{sleep, timeout};
 
 use crate::backend::cold::ColdRetries;
 use crate::backend::expiry::RETRY_LIMIT;
 use crate::backend::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
 use crate::error::{Error, RETRY_LATER_MS, Result};
+use crate::pool::WorkKind;
 use crate::txn::attempt::{Abort, Attempt};
 use crate::txn::executor::{Executor, Latched};
 use crate::txn::job::{Member, Upkeep};
@@ -397,7 +396,14 @@ impl Group {
         // A slow job may never end. When its caller gives up, the group ends without it and writes nothing.
         let slow = attempt.pending.front_mut().filter(|_| self.is_slow);
         let mut reply = slow.and_then(|member| member.reply.take());
-        let run = self.executor.pool.run(move || {
+        let kind = if self.is_slow {
+            WorkKind::Other
+        } else if is_cold {
+            WorkKind::Small
+        } else {
+            WorkKind::Write
+        };
+        let run = self.executor.pool.queue(kind, move || {
             if is_cold {
                 attempt.read_ahead(&executor.store);
             }

@@ -147,6 +147,7 @@ function page(history, stats, status, wrong) {
     make('div', { class: 'plots' },
       plot('Requests', samples, [['total', 'one', rate((s) => s.requests)], ['failed', 'two-line', rate((s) => s.errors)]], perSecond),
       plot('Latency', samples, [['p50', 'one', (s) => s.p50_us], ['p99', 'two-line', (s) => s.p99_us]], duration),
+      plot('Wait for a CPU', samples, [['oldest large request', 'one', (s) => s.queue_delay_us ?? 0]], duration),
       plot(`${log} fsync latency`, samples, [['mean', 'one', (s) => s.sync_us]], duration),
       plot('Memory', samples, [resident !== null && ['resident', 'one', (s) => s.resident_bytes ?? 0], ['engine', 'two-line', (s) => s.memory_bytes]].filter(Boolean), size),
       plot('Cache hit rates', samples, [['data', 'one', (s) => s.data_hit_rate], ['indexes', 'two-line', (s) => s.index_hit_rate], ['filters', 'three', (s) => s.filter_hit_rate]], percent),

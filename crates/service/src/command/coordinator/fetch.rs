@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::{ScanOptions, SelectPart};
+use firn_io::work::waiting;
 use firn_kv::chunk::{Chunk, Demand};
 use firn_kv::storage::read_prefix;
 use firn_kv::txn::shard_reads::{KeyScan, Page, ShardReads};
@@ -25,6 +26,7 @@ use firn_store::backend::batch::Batch;
 use firn_store::backend::{Consistency, ScopedNamespace};
 use firn_store::budget::{Account, Usage};
 use firn_store::error::{Error, Result};
+use firn_store::pool::WorkKind;
 use firn_store::range::RangeIter;
 use firn_store::store::system::subkey_namespace_name;
 use firn_store::txn::scans::Examined;
@@ -193,7 +195,7 @@ impl Reads {
                     // Pages of collections do not count, because the next attempt may have to fetch them again.
                     let counts = matches!(need, Need::Entries(..));
                     let begin = self.coordinator.store.clock().monotonic();
-                    let fetched = Handle::current().block_on(self.fetch(need));
+                    let fetched = waiting(|| Handle::current().block_on(self.fetch(need)));
                     if counts {
                         let waited = self
                             .coordinator
@@ -442,7 +444,7 @@ impl Reads {
         let entries = self.coordinator.scanner.scan_shards(&request).await?;
         let span = request.span;
         let demand = Demand::new(request.limit, request.max_bytes);
-        let page = self.coordinator.store.blocking(move || {
+        let page = self.coordinator.store.queue(WorkKind::Small, move || {
             let mut all = Chunk::default();
             match entries {
                 ShardedEntries::Local(snapshot) => {
@@ -567,7 +569,7 @@ impl ShardReads for Reads {
         if !self.may_wait.load(Ordering::Relaxed) {
             return Err(self.stop(Stop::Lacks(Need::Thread)));
         }
-        let sent = Handle::current().block_on(self.send_chunk(id, key, batch));
+        let sent = waiting(|| Handle::current().block_on(self.send_chunk(id, key, batch)));
         sent.map_err(|error| self.stop(Stop::Failed(error)))
     }
 }

@@ -11,6 +11,7 @@ use firn_redis::syntax::glob::{Matcher, literal_prefix};
 use firn_replica::shard::Span;
 use firn_store::access::Caller;
 use firn_store::error::Result;
+use firn_store::pool::WorkKind;
 use firn_store::range::{Bounds, EntryRef, Range, bounds_of, span_of};
 
 use crate::command::router::CommandRouter;
@@ -85,7 +86,7 @@ impl CommandRouter {
             let matching = |key: Vec<u8>| Ok(matcher.matches(&key)?.then_some(key));
             Ok(keys.map(matching).filter_map(Result::transpose).collect())
         };
-        self.store.blocking(filter).await?
+        self.store.queue(WorkKind::Small, filter).await?
     }
 
     pub(super) async fn keys_over_shards(

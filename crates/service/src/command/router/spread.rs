@@ -10,9 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::Condition;
-use firn_redis::context::{
-    KeyEntry, WriteSet, {self},
-};
+use firn_redis::context::{self, KeyEntry, WriteSet};
 use firn_redis::error::{CommandError, CommandResult};
 use firn_redis::pubsub::event::notify;
 use firn_redis::script::NOT_BUSY;
@@ -23,6 +21,7 @@ use firn_redis::{CommandRequest, CommandResponse, Context, Form};
 use firn_store::access::Caller;
 use firn_store::backend::{Consistency, ScopedNamespace};
 use firn_store::error::{Error, RETRY_SOON_MS, Result};
+use firn_store::pool::WorkKind;
 
 use crate::command::router::CommandRouter;
 use crate::command::router::scripts::ScriptsCall;
@@ -158,11 +157,11 @@ impl CommandRouter {
         self.store.read_barrier(is_stale, None).await?;
         let request = Arc::clone(request);
         let look_up = move || Ok((Task::new(&context, request.commands().get(0).1), context));
-        let (task, mut context) = self.store.blocking(look_up).await?;
+        let (task, mut context) = self.store.queue(WorkKind::Small, look_up).await?;
         let task = task?;
         let outcome = self.search_over_shards(&task, level).await?;
         let reply = move || task.reply(&outcome, &mut context).map(|()| context);
-        Ok(self.store.blocking(reply).await?)
+        Ok(self.store.queue(WorkKind::Small, reply).await?)
     }
 
     /// Reads the command's keys, runs its handler and writes its batch. Returns the context with the reply.
@@ -178,7 +177,7 @@ impl CommandRouter {
             let reads = self.read_for(spread, request, ns).await?;
             let mut context = self.context_for(caller, request)?;
             let request = Arc::clone(request);
-            let run = self.store.blocking(move || {
+            let run = self.store.queue(WorkKind::Small, move || {
                 let done = run_handler(&mut context, &request, &reads);
                 Ok(done.map(|()| (context, reads)))
             });

@@ -22,6 +22,8 @@ use crate::service::Service;
 
 /// Room for the row of a short request's result.
 const TYPICAL_RESULT_BYTES: usize = 192;
+/// More conditions are too much work for an event loop.
+const MAX_INLINE_CONDITIONS: usize = 128;
 
 /// Where and for how long a batch stores its result.
 pub(super) struct NewResult {
@@ -151,7 +153,8 @@ impl Service {
             self.store().expire_keys_of_conditions(&batch).await?;
         }
         if !self.store().is_sharded() || self.shards().committer.passes_fence(&mut batch) {
-            let may_block = batch.encoded_len() > INLINE_WRITE_BYTES || has_conditions;
+            let may_block = batch.encoded_len() > INLINE_WRITE_BYTES
+                || batch.conditions().len() > MAX_INLINE_CONDITIONS;
             let mode = WriteMode::plain(durability, may_block);
             let mut lent = Some(batch);
             match self.store().write_here(&mut lent, mode).await {

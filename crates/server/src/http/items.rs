@@ -1,0 +1,83 @@
+//! The memory of a parsed request. A body of many small items takes many times its size, so they are counted first.
+
+use firn_api::code::Code;
+use firn_service::Core;
+use firn_service::budget::UNCOUNTED_BUFFER_BYTES;
+use firn_service::error::{Error, Result};
+use tokio::sync::OwnedSemaphorePermit;
+
+/// About what an item takes until its request ends: a key, an argument, or a member of an operation.
+const ITEM_BYTES: usize = 128;
+/// An operation of a batch has at most this many members, unless it lists those that it does not use.
+const ITEMS_PER_OPERATION: u64 = 10;
+/// Apart from that, a request may have one item for this much of `limits.inflight_bytes`.
+const LIMIT_BYTES_PER_ITEM: u64 = 24;
+
+/// Waits for room for this many items. The result must last as long as they do.
+pub(crate) async fn reserve(core: &Core, items: usize) -> Option<OwnedSemaphorePermit> {
+    let bytes = items * ITEM_BYTES;
+    if bytes <= UNCOUNTED_BUFFER_BYTES {
+        return None;
+    }
+    core.store().budget().reserve_parsed(bytes).await
+}
+
+/// At least the number of items in a JSON text.
+pub(crate) fn estimate_in_json(json: &[u8]) -> usize {
+    1 + memchr::memchr_iter(b',', json).count()
+}
+
+fn count_in_json(json: &[u8]) -> usize {
+    let mut items = 1;
+    let mut is_in_string = false;
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => {
+                bytes.next();
+            }
+            b',' if !is_in_string => items += 1,
+            _ => {}
+        }
+    }
+    items
+}
+
+/// Refuses a request whose items would not fit in memory even if it were alone.
+pub(crate) fn check(core: &Core, items: usize) -> Result<()> {
+    let limits = core.store().limits();
+    let allowed = limits
+        .batch_ops
+        .saturating_mul(ITEMS_PER_OPERATION)
+        .max(limits.mget_keys.saturating_add(ITEMS_PER_OPERATION));
+    let max = allowed.max(limits.inflight_bytes / LIMIT_BYTES_PER_ITEM);
+    if items as u64 <= max {
+        return Ok(());
+    }
+    let mut error = Error::limit(
+        Code::LimitExceeded,
+        "the limit on the items of a request",
+        max,
+        items as u64,
+    );
+    error.detail += "; nothing was done. Split the request, or raise limits.inflight_bytes";
+    Err(error)
+}
+
+/// Like [`check`], for a JSON text with this [estimate](estimate_in_json).
+pub(crate) fn check_json(core: &Core, json: &[u8], estimate: usize) -> Result<()> {
+    check(core, estimate).or_else(|_| check(core, count_in_json(json)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commas_in_strings_are_no_items() {
+        let json = br#"["a,b","\",","\\",{"c":1,"d":2}]"#;
+        assert_eq!(count_in_json(json), 5);
+        assert_eq!(estimate_in_json(json), 7);
+    }
+}

@@ -1,0 +1,250 @@
+//! The work queue: runs jobs on threads, as the [policy](super::policy) says.
+//!
+//! A job gets a thread when it first gets a place. At the end of each slice it asks for a place again, and sleeps until
+//! it has one. The queue has no thread of its own: whoever frees a place, or waits for one, passes it on.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::time::Duration;
+
+use firn_io::exec::{Executor, Job, Priority};
+use firn_io::work::{self, Scheduler};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::policy::{Candidate, JobId, LEASE, Policy};
+
+/// A job offers its place after this time.
+const SLICE: Duration = Duration::from_millis(1);
+
+/// How a job enters the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WorkKind {
+    /// Is small, but may wait for the disk. It starts at once, and joins the queue only if it uses up a slice.
+    Small,
+    /// Holds latches, or the memory of a write. It goes ahead of other jobs of its size.
+    Write,
+    /// Has no effect, so it stops when nobody waits for it.
+    Read,
+    /// Waits like a read, but always runs to its end.
+    Other,
+}
+
+/// What a job shares with the request that waits for it.
+#[derive(Debug)]
+pub(super) struct JobState {
+    id: JobId,
+    kind: WorkKind,
+    pub(super) has_begun: AtomicBool,
+    is_abandoned: AtomicBool,
+}
+
+enum Waker {
+    /// A job may need the runtime of its request.
+    Start(Arc<JobState>, Job, Handle),
+    Resume(SyncSender<()>),
+}
+
+/// The state of the work queue, for metrics.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueStats {
+    /// The jobs that wait for a CPU.
+    pub waiting: usize,
+    /// How long the oldest of them has waited.
+    pub delay: Duration,
+    /// The reads that were stopped because nobody waited for them any more.
+    pub abandoned: u64,
+}
+
+pub(super) struct Queue {
+    threads: Arc<dyn Executor>,
+    policy: Mutex<Policy<Waker>>,
+    created: Instant,
+    last_id: AtomicU64,
+    abandoned: AtomicU64,
+}
+
+impl std::fmt::Debug for Queue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Queue").finish_non_exhaustive()
+    }
+}
+
+impl Queue {
+    pub(super) fn new(threads: Arc<dyn Executor>) -> Arc<Self> {
+        Arc::new(Self {
+            policy: Mutex::new(Policy::new(threads.threads())),
+            threads,
+            created: Instant::now(),
+            last_id: AtomicU64::new(0),
+            abandoned: AtomicU64::new(0),
+        })
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.created.elapsed()
+    }
+
+    pub(super) fn stats(&self) -> QueueStats {
+        let policy = self.policy.lock();
+        QueueStats {
+            waiting: policy.waiting(),
+            delay: policy.delay(self.now()),
+            abandoned: self.abandoned.load(Ordering::Relaxed),
+        }
+    }
+
+    pub(super) fn submit(self: &Arc<Self>, kind: WorkKind, job: Job) -> Arc<JobState> {
+        let state = Arc::new(JobState {
+            id: self.last_id.fetch_add(1, Ordering::Relaxed),
+            kind,
+            has_begun: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
+        });
+        if kind == WorkKind::Small {
+            self.start(Arc::clone(&state), job);
+        } else {
+            let waker = Waker::Start(Arc::clone(&state), job, Handle::current());
+            self.policy.lock().submit(self.candidate(&state, waker));
+            self.dispatch();
+        }
+        state
+    }
+
+    fn candidate(&self, state: &JobState, waker: Waker) -> Candidate<Waker> {
+        // Small work may hold latches too.
+        let is_write = matches!(state.kind, WorkKind::Write | WorkKind::Small);
+        Candidate {
+            id: state.id,
+            is_write,
+            since: self.now(),
+            waker,
+        }
+    }
+
+    /// Stops a read: at once if it waits, and otherwise at its next checkpoint.
+    pub(super) fn abandon(&self, state: &JobState) {
+        self.abandoned.fetch_add(1, Ordering::Relaxed);
+        state.is_abandoned.store(true, Ordering::Relaxed);
+        // Dropping the waker drops the job, or wakes it. That must happen outside the lock.
+        let waker = self.policy.lock().withdraw(state.id);
+        drop(waker);
+    }
+
+    /// Gives away all free places, and those whose lease has ended.
+    pub(super) fn dispatch(self: &Arc<Self>) {
+        loop {
+            let next = self.policy.lock().next(self.now());
+            match next {
+                None => return,
+                Some(Waker::Resume(sender)) => drop(sender),
+                Some(Waker::Start(state, job, runtime)) => {
+                    let _entered = runtime.enter();
+                    self.start(state, job);
+                }
+            }
+        }
+    }
+
+    fn start(self: &Arc<Self>, state: Arc<JobState>, job: Job) {
+        state.has_begun.store(true, Ordering::Relaxed);
+        let queue = Arc::clone(self);
+        let run = move || {
+            let running = Running {
+                has_place: Cell::new(state.kind != WorkKind::Small),
+                used: Cell::default(),
+                slice: Cell::default(),
+                counted_until: Cell::new(queue.now()),
+                queue,
+                state,
+            };
+            work::scheduled(Rc::new(running), job);
+        };
+        self.threads.submit(Priority::High, Box::new(run));
+    }
+}
+
+/// A job on its thread.
+struct Running {
+    queue: Arc<Queue>,
+    state: Arc<JobState>,
+    has_place: Cell<bool>,
+    /// The time of its earlier slices.
+    used: Cell<Duration>,
+    /// The time of this slice up to `counted_until`, without its waits.
+    slice: Cell<Duration>,
+    counted_until: Cell<Duration>,
+}
+
+impl Running {
+    fn count_time(&self) -> Duration {
+        let now = self.queue.now();
+        let ran = now.saturating_sub(self.counted_until.replace(now));
+        self.slice.update(|slice| slice + ran);
+        now
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.state.is_abandoned.load(Ordering::Relaxed)
+    }
+
+    fn wait_for_place(&self) {
+        let (sender, resumed) = sync_channel(0);
+        let candidate = self.queue.candidate(&self.state, Waker::Resume(sender));
+        let slice = self.slice.take();
+        self.queue
+            .policy
+            .lock()
+            .pause(candidate, self.used.get(), slice);
+        self.used.update(|used| used + slice);
+        self.queue.dispatch();
+        while resumed.recv_timeout(LEASE) == Err(RecvTimeoutError::Timeout) {
+            self.queue.dispatch();
+        }
+        self.has_place.set(true);
+        self.end_wait();
+    }
+}
+
+impl Scheduler for Running {
+    fn checkpoint(&self) -> bool {
+        self.count_time();
+        if self.slice.get() >= SLICE && self.is_wanted() {
+            self.wait_for_place();
+        }
+        self.is_wanted()
+    }
+
+    fn holds_cpu(&self) -> bool {
+        self.has_place.get()
+    }
+
+    fn begin_wait(&self) {
+        let now = self.count_time();
+        if self.has_place.replace(false) {
+            self.queue.policy.lock().release(self.state.id, now);
+            self.queue.dispatch();
+        }
+    }
+
+    /// The job finishes its slice without a place, so that its next read from the disk starts without delay.
+    fn end_wait(&self) {
+        self.counted_until.set(self.queue.now());
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if self.state.kind != WorkKind::Small || self.has_place.get() {
+            self.queue
+                .policy
+                .lock()
+                .finish(self.state.id, self.queue.now());
+            self.queue.dispatch();
+        }
+    }
+}

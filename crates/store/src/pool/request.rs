@@ -1,0 +1,119 @@
+//! A request's wait for its job in the queue.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_replica::cancellation::Cancellation;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::policy::LEASE;
+use super::queue::{JobState, Queue, WorkKind};
+use crate::error::{Error, RETRY_LATER_MS, Result};
+
+/// A client that has closed only its sending half looks like one that has left. So a read stops only when it is this
+/// old, and other jobs wait.
+const MIN_AGE_TO_STOP: Duration = Duration::from_millis(500);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(400);
+/// A read that has not begun by then is refused. Another node cannot say that its client has left.
+const MAX_WAIT: Duration = Duration::from_secs(60);
+
+pub(super) type AnyValue = Box<dyn Any + Send>;
+pub(super) type AnyWork = Box<dyn FnOnce() -> AnyValue + Send>;
+
+pub(super) fn stopped() -> Error {
+    let detail = "the read was stopped, because its client closed the connection; keep it open until the reply";
+    Error::new(Code::Cancelled, detail)
+}
+
+/// The client of a read.
+#[derive(Clone)]
+struct Reader {
+    queue: Arc<Queue>,
+    client: Cancellation,
+    since: Duration,
+}
+
+impl Reader {
+    fn age(&self) -> Duration {
+        self.queue.now().saturating_sub(self.since)
+    }
+
+    fn has_left(&self) -> bool {
+        self.age() >= MIN_AGE_TO_STOP
+            && self.queue.stats().waiting > 0
+            && self.client.has_client_left()
+    }
+}
+
+/// Abandons a read, unless its result has come.
+struct Unfinished<'a> {
+    queue: &'a Queue,
+    read: Option<&'a JobState>,
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        if let Some(read) = self.read {
+            self.queue.abandon(read);
+        }
+    }
+}
+
+/// Runs `work` as a job. Returns `None` if it has panicked, or the server is shutting down.
+pub(super) async fn run(
+    queue: &Arc<Queue>,
+    kind: WorkKind,
+    work: AnyWork,
+) -> Result<Option<AnyValue>> {
+    let reader = (kind == WorkKind::Read).then(|| Reader {
+        queue: Arc::clone(queue),
+        client: Cancellation::current(),
+        since: queue.now(),
+    });
+    let (sender, mut receiver) = oneshot::channel();
+    let reader_of_job = reader.clone();
+    let job = move || {
+        let result = if reader_of_job.is_some_and(|reader| reader.has_left()) {
+            Err(stopped())
+        } else {
+            Ok(work())
+        };
+        // The request may have been dropped.
+        let _ = sender.send(result);
+    };
+    let state = queue.submit(kind, Box::new(job));
+    let mut unfinished = Unfinished {
+        queue,
+        read: reader.is_some().then_some(&state),
+    };
+    let has_begun = || state.has_begun.load(Ordering::Relaxed);
+    let mut interval = LEASE;
+    let received = loop {
+        if reader.is_none() && has_begun() {
+            break receiver.await;
+        }
+        if let Ok(received) = timeout(interval, &mut receiver).await {
+            break received;
+        }
+        interval = MAX_CHECK_INTERVAL.min(2 * interval);
+        queue.dispatch();
+        let Some(reader) = &reader else { continue };
+        if reader.has_left() {
+            return Err(stopped());
+        }
+        if reader.age() >= MAX_WAIT && !has_begun() {
+            let detail = format!(
+                "the read has waited {} s for a CPU: try again later, with fewer large requests at a time",
+                MAX_WAIT.as_secs()
+            );
+            return Err(Error::overloaded(detail, RETRY_LATER_MS));
+        }
+    };
+    let result = received.ok().transpose()?;
+    unfinished.read = None;
+    Ok(result)
+}
