@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use firn_engine::SeqNo;
-use firn_kv::chunk::Chunk;
+use firn_kv::chunk::EntryChunk;
 use firn_redis::pubsub::message::Message;
 use firn_redis::request::Delivery;
 use firn_redis::{CommandList, CommandRequest, CommandResponse, Watched, wire};
@@ -28,7 +28,7 @@ static CORE: LazyLock<Core> = LazyLock::new(|| {
 /// survive a round trip.
 pub fn shard_calls(data: &[u8]) {
     CORE.shards().rpc.check_decoders(data);
-    if let Some(chunk) = Chunk::get(&mut Reader::new(data)) {
+    if let Some(chunk) = EntryChunk::get(&mut Reader::new(data)) {
         let mut offset = 0;
         while let Ok(Some(_)) = chunk.read(&mut offset) {}
     }

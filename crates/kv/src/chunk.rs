@@ -23,14 +23,14 @@ const UNNAMED_TYPE: u8 = u8::MAX;
 
 /// A sequence of encoded entries.
 #[derive(Debug, Default)]
-pub struct Chunk {
+pub struct EntryChunk {
     rows: Vec<u8>,
     count: u64,
     bytes: u64,
 }
-wire_struct!(Chunk { rows, count, bytes });
+wire_struct!(EntryChunk { rows, count, bytes });
 
-impl Chunk {
+impl EntryChunk {
     /// Appends an entry.
     pub fn push(&mut self, entry: EntryRef<'_>) {
         let kind = entry.kind.and_then(Type::named);
@@ -153,7 +153,7 @@ impl Demand {
     }
 
     /// What is still needed after the entries of `chunk`.
-    pub fn after(self, chunk: &Chunk) -> Self {
+    pub fn after(self, chunk: &EntryChunk) -> Self {
         Self {
             entries: self.entries.saturating_sub(chunk.count),
             bytes: self.bytes.saturating_sub(chunk.bytes),

@@ -14,7 +14,7 @@ use firn_store::range::EntryRef;
 use firn_store::txn::scans::Examined;
 
 use super::{Bytes, KeyPart};
-use crate::chunk::Chunk;
+use crate::chunk::EntryChunk;
 use crate::error::{CommandError, CommandResult};
 
 /// All stored entries within a span.
@@ -22,7 +22,7 @@ use crate::error::{CommandError, CommandResult};
 pub struct Page {
     /// The keys that the page covers.
     pub span: Span,
-    chunk: Chunk,
+    chunk: EntryChunk,
     /// The offsets of the entries in `chunk`, in key order.
     offsets: Vec<usize>,
 }
@@ -31,7 +31,7 @@ impl Page {
     /// A page of the first entries of a scan of `span`. Unless it `is_complete`, it ends with the last of them.
     pub fn new(
         mut span: Span,
-        chunk: Chunk,
+        chunk: EntryChunk,
         reverse: bool,
         is_complete: bool,
     ) -> Result<Self, Error> {

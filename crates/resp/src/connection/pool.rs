@@ -15,9 +15,6 @@ use super::{Connection, Next, OUT_BYTES};
 use crate::parse::{Args, ParseStatus, Parser};
 use crate::session::{ReplyMode, Wait};
 
-
-
-
 // The connection must flush after a streamed reply, which forces that by leaving more than `FLUSH_BYTES` in the buffer.
 const _: () = assert!(OUT_BYTES <= FLUSH_BYTES);
 

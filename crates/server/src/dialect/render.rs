@@ -20,9 +20,6 @@ use crate::http::body::{Chunks, ReplyBody};
 use crate::http::filling::{Filling, RenderedChunk};
 use crate::http::request::Request;
 
-
-
-
 /// Writes a JSON string that is safe to embed in HTML: `<`, `>`, `&`, U+2028 and U+2029 are escaped. Invalid UTF-8
 /// becomes U+FFFD.
 pub(crate) fn push_html_safe(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -271,7 +268,7 @@ impl Chunks for Stream {
                         self.state = State::Rendering(job);
                         return Poll::Pending;
                     };
-                                        let (chunk, rest) = take(filled).map_err(|error| {
+                    let (chunk, rest) = take(filled).map_err(|error| {
                         error.log("range stream aborted");
                         io::Error::other(error)
                     })?;

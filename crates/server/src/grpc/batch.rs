@@ -14,8 +14,6 @@ use crate::grpc::proto::put_request::Expiry;
 use crate::grpc::proto::{BatchRequest, BatchResponse, Entry};
 use crate::http::RequestHandler;
 
-
-
 pub(crate) async fn batch(
     frontend: &RequestHandler,
     request: BatchRequest,

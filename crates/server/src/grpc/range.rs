@@ -19,15 +19,14 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Response, Status};
 
-use crate::grpc::proto::{RangeRequest, RangeResponse, ReleaseSnapshotRequest, ReleaseSnapshotResponse};
+use crate::grpc::proto::{
+    RangeRequest, RangeResponse, ReleaseSnapshotRequest, ReleaseSnapshotResponse,
+};
 use crate::grpc::streaming::{self, ResponseStream};
 use crate::grpc::{BufferedCall, Reply, kv};
 use crate::http::RequestHandler;
 use crate::http::filling::Filling;
 use crate::http::request::Request;
-
-
-
 
 /// Target size of a message. A single entry may exceed it.
 const CHUNK_BYTES: usize = 128 << 10;

@@ -16,8 +16,6 @@ use firn_service::request::batch::{Action, Op};
 use firn_service::request::kv::{Condition, ValueType};
 use serde::Deserialize;
 
-
-
 /// A string, which stays in the body unless it has escapes.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]

@@ -22,9 +22,6 @@ use crate::http::filling::Filling;
 use crate::http::request::Request;
 use crate::http::{items, problem};
 
-
-
-
 /// An incoming request body, and the time that the server has waited for it.
 #[derive(Debug)]
 pub(crate) struct Upload {

@@ -26,12 +26,12 @@ use crate::cluster::Cluster;
 use crate::departures::Departures;
 use crate::task_health::TaskHealth;
 use crate::telemetry::data_disk::DataDisk;
+use crate::telemetry::health;
 use crate::telemetry::history::History;
 use crate::telemetry::metrics::certificates::CertificateCollector;
 use crate::telemetry::metrics::reclaim::ReclaimCollector;
 use crate::telemetry::metrics::shards::{ShardCollector, with_shard_label};
 use crate::telemetry::migrations::{MigrationCollector, Migrations};
-use crate::telemetry::health;
 
 mod cache;
 mod certificates;

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use firn_api::code::Code;
-use firn_kv::chunk::Chunk;
+use firn_kv::chunk::EntryChunk;
 use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::{Detail, TypedValues};
 use firn_shard::scan::range::ChunkSource;
@@ -29,9 +29,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::range_scan::memory::ScanMemory;
 use crate::range_scan::query::RangeQuery;
 use crate::range_scan::snapshots::OpenSnapshot;
-
-
-
 
 /// Receives the entries of a scan.
 pub trait Sink: Send + 'static {
@@ -94,7 +91,7 @@ impl Unfinished {
 pub(super) enum Source {
     Local(RangeIter<'static>, TypedValues, CollectionSnapshot),
     Fetched {
-        chunks: VecDeque<Chunk>,
+        chunks: VecDeque<EntryChunk>,
         /// The position in the first chunk.
         offset: usize,
         /// `None` once everything is fetched.
@@ -104,7 +101,10 @@ pub(super) enum Source {
 }
 
 impl Source {
-    pub(super) fn fetched(chunks: VecDeque<Chunk>, more: Option<Box<dyn ChunkSource>>) -> Self {
+    pub(super) fn fetched(
+        chunks: VecDeque<EntryChunk>,
+        more: Option<Box<dyn ChunkSource>>,
+    ) -> Self {
         Self::Fetched {
             chunks,
             offset: 0,
@@ -249,7 +249,7 @@ impl<S: Sink> RangeScan<S> {
         match &self.source {
             Source::Local(..) => false,
             Source::Fetched { chunks, .. } => {
-                let nanos: usize = chunks.iter().map(Chunk::nanos_to_encode).sum();
+                let nanos: usize = chunks.iter().map(EntryChunk::nanos_to_encode).sum();
                 nanos <= SMALL_WORK_NANOS
             }
             Source::Done => true,

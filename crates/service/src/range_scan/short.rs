@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use firn_engine::ScanOptions;
 use firn_kv::Kv;
-use firn_kv::chunk::{Chunk, Demand};
+use firn_kv::chunk::{Demand, EntryChunk};
 use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::{Detail, TypedValues};
 use firn_store::access::Caller;
@@ -29,7 +29,7 @@ pub(super) struct ShortScan {
 
 impl ShortScan {
     /// Returns `None` if the range needs a full scan. That one also reports any error, after the entries before it.
-    pub(super) async fn read(self) -> Option<Chunk> {
+    pub(super) async fn read(self) -> Option<EntryChunk> {
         match try_inline(|| self.read_now()) {
             Ok(read) => return read.ok()?,
             Err(Obstacle::Work) => return None,
@@ -42,7 +42,7 @@ impl ShortScan {
         read.await.ok()?.flatten()
     }
 
-    fn read_now(&self) -> Result<Option<Chunk>> {
+    fn read_now(&self) -> Result<Option<EntryChunk>> {
         let store = &self.kv.store;
         let snapshot = match &self.snapshot {
             Some(snapshot) => snapshot.clone(),
@@ -53,7 +53,7 @@ impl ShortScan {
         }
         let mut iter = store.iter_snapshot(&self.scoped, self.options.clone(), &snapshot)?;
         let mut typed = None;
-        let mut chunk = Chunk::default();
+        let mut chunk = EntryChunk::default();
         while !self.demand.after(&chunk).is_met()
             && let Some(entry) = iter.next()?
         {

@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_kv::chunk::{Chunk, KeyValue};
+use firn_kv::chunk::{EntryChunk, KeyValue};
 use firn_kv::view::collections::Detail;
 use firn_replica::shard::Span;
 use firn_replica::transport::BoxFuture;
@@ -450,7 +450,7 @@ struct SnapshotSource {
 }
 
 impl ChunkSource for SnapshotSource {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Chunk>>> {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<EntryChunk>>> {
         Box::pin(async move {
             if self.selection.is_done() {
                 return Ok(None);

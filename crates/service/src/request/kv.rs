@@ -26,9 +26,6 @@ use firn_store::store::overdue::{FirstDeadline, MAX_EXPIRY_WAIT};
 
 use crate::service::{Core, Service};
 
-
-
-
 /// How a put stores its value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ValueType {

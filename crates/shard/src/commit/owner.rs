@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_engine::{Change, Namespace, ReadSet, ScanOptions, SeqNo};
-use firn_kv::chunk::{Chunk, Demand};
+use firn_kv::chunk::{Demand, EntryChunk};
 use firn_kv::storage::unfinished::Registration;
 use firn_replica::shard::{Blocker, ShardView, Span, results};
 use firn_replica::{tasks, wire_struct};
@@ -190,7 +190,7 @@ call! {
     }
     kind: kind::SUBKEYS,
     // The first subkeys. `None` if the metadata has another version.
-    reply: Option<Chunk>,
+    reply: Option<EntryChunk>,
     is_repeatable: true,
 }
 
@@ -220,7 +220,7 @@ impl Serve for SubkeysCall {
 }
 
 impl SubkeysCall {
-    fn read(&self, view: &ShardView) -> Result<Option<Chunk>> {
+    fn read(&self, view: &ShardView) -> Result<Option<EntryChunk>> {
         let namespace = namespace_in(view, &self.namespace)?;
         if let Some((key, version)) = &self.metadata
             && version_of(view, &namespace, key)? != Some(*version)
@@ -229,7 +229,7 @@ impl SubkeysCall {
         }
         let subkeys = find_namespace(&view.db, &subkey_namespace_name(namespace.id().0))?;
         let Some(subkeys) = subkeys else {
-            return Ok(Some(Chunk::default()));
+            return Ok(Some(EntryChunk::default()));
         };
         let options = ScanOptions {
             reverse: self.reverse,
@@ -242,8 +242,8 @@ impl SubkeysCall {
 }
 
 /// Collects entries until the demand is met. Blocks.
-pub fn first_entries(mut iter: RangeIter<'_>, demand: Demand) -> Result<Chunk> {
-    let mut chunk = Chunk::default();
+pub fn first_entries(mut iter: RangeIter<'_>, demand: Demand) -> Result<EntryChunk> {
+    let mut chunk = EntryChunk::default();
     while !demand.after(&chunk).is_met()
         && let Some(entry) = iter.next()?
     {

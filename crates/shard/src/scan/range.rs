@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::Namespace;
-use firn_kv::chunk::{Chunk, Demand};
+use firn_kv::chunk::{Demand, EntryChunk};
 use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::Detail;
 use firn_replica::planted::{self, Bug};
@@ -97,7 +97,7 @@ impl PinReader {
         }
     }
 
-    async fn next_chunk(&mut self) -> Result<Option<Chunk>> {
+    async fn next_chunk(&mut self) -> Result<Option<EntryChunk>> {
         while let Some(&(_, shard)) = self.plan.front().filter(|_| !self.demand.is_met()) {
             let received = self.received.entry(shard).or_default();
             if received.is_empty() {
@@ -135,7 +135,7 @@ impl PinReader {
     }
 
     /// Reads all entries that the scan needs from the plan.
-    async fn read_all(&mut self) -> Result<VecDeque<Chunk>> {
+    async fn read_all(&mut self) -> Result<VecDeque<EntryChunk>> {
         let mut chunks = VecDeque::new();
         while let Some(chunk) = self.next_chunk().await? {
             chunks.push_back(chunk);
@@ -154,7 +154,7 @@ impl PinReader {
 }
 
 impl ChunkSource for PinReader {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Chunk>>> {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<EntryChunk>>> {
         Box::pin(self.next_chunk())
     }
 }
@@ -331,7 +331,7 @@ pub enum ScanReader {
 /// Fetches the entries of a stream from the nodes that have them.
 pub trait ChunkSource: Send + Sync {
     /// The next entries, or `None` if there are no more or the limits of the scan need no more.
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Chunk>>>;
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<EntryChunk>>>;
 }
 
 /// Where the entries of a [`ShardedScan`] are.
@@ -339,7 +339,7 @@ pub enum ShardedEntries {
     /// All in this snapshot of the own shard.
     Local(CollectionSnapshot),
     /// Already fetched.
-    Complete(VecDeque<Chunk>),
+    Complete(VecDeque<EntryChunk>),
     /// Still to be fetched.
     Streamed(Box<dyn ChunkSource>),
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use firn_engine::ScanOptions;
-use firn_kv::chunk::{Chunk, Demand};
+use firn_kv::chunk::{Demand, EntryChunk};
 use firn_kv::object::part::NextPart;
 use firn_kv::storage::segments::is_segmented;
 use firn_kv::storage::type_name;
@@ -78,7 +78,7 @@ impl Wire for Selection {
 /// The first entries of a span. A reply has one for each of its first spans, and only the last may have a rest.
 #[derive(Debug)]
 pub struct Portion {
-    pub(super) chunk: Chunk,
+    pub(super) chunk: EntryChunk,
     /// The part of the span that was not read.
     pub(super) rest: Option<Span>,
 }
@@ -298,7 +298,7 @@ impl Scanner {
                 };
                 iter = iter.with(pin.view.snapshot.scan(namespace, options)?);
             }
-            let mut chunk = Chunk::default();
+            let mut chunk = EntryChunk::default();
             while let Some(entry) = iter.next()? {
                 let mut dumped = Vec::new();
                 if overlay.hides(entry.key) {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{ScanOptions, SeqNo};
-use firn_kv::chunk::Chunk;
+use firn_kv::chunk::EntryChunk;
 use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::{Detail, TypedValues};
 use firn_replica::shard::types::CATALOG_SHARD;
@@ -95,7 +95,7 @@ impl Selection {
     ///
     /// # Errors
     /// An entry is malformed.
-    pub fn advance(&mut self, portion: Portion) -> Result<Chunk> {
+    pub fn advance(&mut self, portion: Portion) -> Result<EntryChunk> {
         self.spans = Vec::from_iter(portion.rest);
         self.demand = self.demand.after(&portion.chunk);
         if self.detail == Detail::Parts {
@@ -300,7 +300,7 @@ impl Scanner {
         let snapshot = data.snapshot.clone();
         let mut typed =
             TypedValues::new(&self.kv, caller, &data.scoped, snapshot, selection.detail);
-        let mut chunk = Chunk::default();
+        let mut chunk = EntryChunk::default();
         while let Some(entry) = iter.next()? {
             let mut dumped = Vec::new();
             let from = selection

@@ -51,9 +51,6 @@ use crate::txn::executor::{Executor as TxnExecutor, WAKEUP_TASK};
 use crate::watch::index::{DISPATCH_TASK, WatchIndex};
 use crate::watch::memory::WatchMemory;
 
-
-
-
 /// Jobs on the blocking pool read large values of `limits.inflight_bytes / READ_GATE_DIVISOR` at once.
 const READ_GATE_DIVISOR: u64 = 2;
 

@@ -29,9 +29,6 @@ use crate::pool::{LOOKUP_NANOS, spend};
 use crate::store::Store;
 use crate::store::read::CollectionSnapshot;
 
-
-
-
 /// A limit for [`Store::wait_for_expiry`] that outlasts every hold.
 pub const MAX_EXPIRY_WAIT: Duration = RETRY_LIMIT.saturating_add(Duration::from_secs(5));
 /// The first pause of a read whose horizon is held. The longest is [`EXPIRY_INTERVAL`].

@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::backend::Backend;
 use crate::backend::batch::Batch;
-use crate::backend::write::{PendingCommit, Receipt, WriteMode, INLINE_WRITE_BYTES};
+use crate::backend::write::{INLINE_WRITE_BYTES, PendingCommit, Receipt, WriteMode};
 use crate::backpressure::{Backpressure, is_overload};
 use crate::error::{Result, client_left, unacknowledged};
 use crate::pool::{Pool, WorkKind};
@@ -32,9 +32,6 @@ use crate::txn::job::{Finished, Job, JobOptions, JobStep, Member, Turn, Txn};
 use crate::txn::latch::Latches;
 use crate::txn::reservation::Reservations;
 use crate::txn::waiters::{KeyName, Waiters};
-
-
-
 
 /// The name of the task that wakes blocked jobs.
 pub const WAKEUP_TASK: &str = "blocked_client_wakeup";

@@ -12,6 +12,7 @@ use firn_io::Env;
 use firn_io::clock::ManualClock;
 use firn_io::fs::fault::{Fault, FaultFs, OpInfo, OpKind, Rule, Verdict};
 use firn_io::fs::os::OsFs;
+use firn_service::pool::{ENTRY_NANOS, WorkKind, spend};
 use firn_testkit::http::raw::request;
 use firn_testkit::resp::Resp;
 use firn_testkit::server::Running;
@@ -19,9 +20,6 @@ use firn_testkit::wait::eventually;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use firn_service::pool::{WorkKind, spend, ENTRY_NANOS};
-
-
 
 /// Sums the samples that match `series`: a metric's name, optionally followed by a space and a part of the labels.
 pub(crate) fn sum(page: &str, series: &str) -> f64 {
@@ -268,17 +266,32 @@ async fn long_reads_wait_in_the_queue_while_small_requests_and_probes_pass() {
     let mut reads = JoinSet::new();
     for _ in 0..=std::thread::available_parallelism().unwrap().get() {
         let pool = server.service.store().pool().clone();
-        reads.spawn(async move { pool.queue(WorkKind::Read, || while spend(ENTRY_NANOS).is_ok() {}).await });
+        reads.spawn(async move {
+            pool.queue(WorkKind::Read, || while spend(ENTRY_NANOS).is_ok() {})
+                .await
+        });
     }
-    eventually("a read waits", async || faulty.metric("firn_work_queue_delay_seconds").await > 0.0).await;
-    assert_eq!(server.put("/v1/keys/k", &vec![7; 1 << 20]).await.status, 204);
+    eventually("a read waits", async || {
+        faulty.metric("firn_work_queue_delay_seconds").await > 0.0
+    })
+    .await;
+    assert_eq!(
+        server.put("/v1/keys/k", &vec![7; 1 << 20]).await.status,
+        204
+    );
     for path in ["/readyz", "/v1/keys/k", "/v1/range"] {
         assert_eq!(server.get(path).await.status, 200, "{path}");
     }
     let count = reads.len() as f64;
     reads.shutdown().await;
-    assert_eq!(faulty.metric("firn_work_queue_abandoned_total").await, count);
-    eventually("the queue is empty", async || faulty.metric("firn_work_queue_jobs").await == 0.0).await;
+    assert_eq!(
+        faulty.metric("firn_work_queue_abandoned_total").await,
+        count
+    );
+    eventually("the queue is empty", async || {
+        faulty.metric("firn_work_queue_jobs").await == 0.0
+    })
+    .await;
 }
 
 /// Alerts: FirnWritesStall

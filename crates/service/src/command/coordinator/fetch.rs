@@ -9,7 +9,7 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::{ScanOptions, SelectPart};
 use firn_io::work::waiting;
-use firn_kv::chunk::{Chunk, Demand};
+use firn_kv::chunk::{Demand, EntryChunk};
 use firn_kv::storage::read_prefix;
 use firn_kv::txn::shard_reads::{KeyScan, Page, ShardReads};
 use firn_kv::view::collections::Detail;
@@ -445,7 +445,7 @@ impl Reads {
         let span = request.span;
         let demand = Demand::new(request.limit, request.max_bytes);
         let page = self.coordinator.store.queue(WorkKind::Small, move || {
-            let mut all = Chunk::default();
+            let mut all = EntryChunk::default();
             match entries {
                 ShardedEntries::Local(snapshot) => {
                     let options = ScanOptions {
