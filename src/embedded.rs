@@ -25,7 +25,7 @@ pub(crate) fn dumper(db: &Db, ns: &Namespace) -> Result<SnapshotDumper> {
     let scoped = store.scoped_namespace(service.caller(), ns.name())?;
     let snapshot = store.snapshot_of(&scoped)?;
     Ok(SnapshotDumper::new(
-        service.redis(),
+        service.kv(),
         service.caller(),
         &scoped,
         snapshot,

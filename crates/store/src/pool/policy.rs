@@ -202,6 +202,10 @@ impl<W> Policy<W> {
             }
             job
         };
+        debug_assert!(
+            self.taken.iter().all(|place| place.job != job.id),
+            "a job has at most one place"
+        );
         self.taken.push(Place {
             job: job.id,
             level: index,

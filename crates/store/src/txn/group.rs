@@ -132,6 +132,16 @@ impl Group {
 
     /// Gives the jobs of the last attempt their outcome. Returns the group if other jobs are left.
     fn complete(mut self, outcome: &Result<Receipt>) -> Option<Self> {
+        debug_assert!(
+            outcome.is_err()
+                || self.attempt.txn.writes.is_between_steps()
+                || planted::is(Bug::HalfTransaction),
+            "a committed attempt has left a write out of its batch"
+        );
+        debug_assert!(
+            self.is_slow || self.latched.is_some(),
+            "a group holds its latches until it ends"
+        );
         self.settle(outcome);
         self.refusals = 0;
         self.upkeep = Upkeep::Allowed;
@@ -372,6 +382,10 @@ impl Group {
         if let Some(kept) = kept {
             txn.writes = kept;
         }
+        debug_assert!(
+            txn.batch.is_empty() && txn.batch.conditions().is_empty(),
+            "nothing outlives an attempt"
+        );
         txn.may_block = may_block;
         txn.is_latched = !self.is_slow;
         txn.conflicts = conflicts;

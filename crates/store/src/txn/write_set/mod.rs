@@ -232,6 +232,12 @@ impl WriteSet {
         self.overwritten_bytes = 0;
     }
 
+    /// Whether each write is in the batch or rolled back, and no savepoint is open.
+    pub(super) fn is_between_steps(&self) -> bool {
+        let is_dirty = |&slot: &usize| matches!(self.slots[slot].state, State::Dirty(_));
+        self.savepoints.is_empty() && !self.dirty.iter().any(is_dirty)
+    }
+
     /// The size of all values that the attempt has written, including those that never reach the batch.
     pub(super) fn value_bytes(&self) -> usize {
         self.values.len()
