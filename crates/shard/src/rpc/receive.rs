@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_engine::SeqNo;
 use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 
@@ -58,7 +59,13 @@ impl Rpc {
     fn response_header(&self) -> Option<Header> {
         let node = self.store.backend.node()?;
         // Under the view's lock, so that the version covers any state that the call has seen.
-        let version = node.shard_view()?.snapshot.seqno();
+        let view = node.shard_view()?;
+        // A recovery has skipped versions. If other shards remembered them, the original would count as an older copy.
+        let version = if view.state.suspended.is_some() {
+            SeqNo::ZERO
+        } else {
+            view.snapshot.seqno()
+        };
         let leader = node.leader_id();
         let other_leader = leader.filter(|id| *id != node.id());
         let member = other_leader.and_then(|id| node.status().membership.nodes.remove(&id));

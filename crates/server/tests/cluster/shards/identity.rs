@@ -263,6 +263,8 @@ async fn a_recovered_copy_uses_no_other_shard_while_its_original_serves() {
         // The original is down at both times at which the copy asks it.
         recover(store.config(copy)).unwrap();
         store.try_start(copy).await.unwrap();
+        // The other shard calls the copy meanwhile, and must not remember its version.
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
         store.stop_node(copy).await;
         store.start_node(original).await;
         wait_for_value(&store, other, own_key, "real").await;
