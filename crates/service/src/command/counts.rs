@@ -26,7 +26,7 @@ use firn_shard::rpc::Rpc;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::Store;
 use firn_store::access::{Caller, Right};
-use firn_store::backend::{ScopedNamespace, read_error};
+use firn_store::backend::{Consistency, ScopedNamespace, read_error};
 use firn_store::error::{Error, Result};
 use firn_store::store::overdue::FirstDeadline;
 use tokio::runtime::Handle;
@@ -94,9 +94,11 @@ impl Serve for CountCall {
                 Ok((counted, first_deadline.get()))
             })
         };
+        // The horizon does not tell whether the count is too high, because it may move during the count.
+        let time = store.read_time(Consistency::Linearizable);
         match count().await? {
             // This does not wait for a hold, because the caller may be the transaction that has it.
-            (_, Some(deadline_ms)) if store.backend.is_overdue(deadline_ms) => {
+            (_, Some(deadline_ms)) if time.is_past(Some(deadline_ms)) => {
                 store.backend.expire_up_to(deadline_ms).await;
                 Ok(count().await?.0)
             }
