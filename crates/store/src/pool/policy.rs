@@ -170,11 +170,14 @@ impl<W> Policy<W> {
         self.begun.retain(|begun| *begun != id);
     }
 
-    /// Removes a job that waits for its turn in a level, and is no write.
+    /// Removes a job that wants a place.
     pub(super) fn withdraw(&mut self, id: JobId) -> Option<W> {
-        self.levels.iter_mut().find_map(|level| {
-            let at = level.others.iter().position(|job| job.id == id)?;
-            Some(level.others.remove(at)?.waker)
+        let levels = self.levels.iter_mut();
+        let mut lines =
+            levels.flat_map(|level| [&mut level.others, &mut level.begun, &mut level.writes]);
+        lines.find_map(|line| {
+            let at = line.iter().position(|job| job.id == id)?;
+            Some(line.remove(at)?.waker)
         })
     }
 

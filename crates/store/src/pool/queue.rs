@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
 use firn_io::exec::{Executor, Job, Priority};
@@ -20,6 +20,8 @@ use super::policy::{Candidate, JobId, LEASE, Policy};
 
 /// A job offers its place after this time.
 const SLICE: Duration = Duration::from_millis(1);
+/// After this long without a place, a job runs up to its next checkpoint, to notice its timeout or a `SCRIPT KILL`.
+const MAX_LEASES_ASLEEP: usize = 20;
 
 /// How a job enters the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,7 @@ pub(super) struct JobState {
 enum Waker {
     /// A job may need the runtime of its request.
     Start(Arc<JobState>, Job, Handle),
+    /// Dropping it wakes the job.
     Resume(SyncSender<()>),
 }
 
@@ -156,6 +159,7 @@ impl Queue {
         let run = move || {
             let running = Running {
                 has_place: Cell::new(state.kind != WorkKind::Small),
+                paused: Cell::default(),
                 used: Cell::default(),
                 slice: Cell::default(),
                 counted_until: Cell::new(queue.now()),
@@ -173,6 +177,8 @@ struct Running {
     queue: Arc<Queue>,
     state: Arc<JobState>,
     has_place: Cell<bool>,
+    /// Set while it runs although it still waits for a place.
+    paused: Cell<Option<Receiver<()>>>,
     /// The time of its earlier slices.
     used: Cell<Duration>,
     /// The time of this slice up to `counted_until`, without its waits.
@@ -192,7 +198,8 @@ impl Running {
         !self.state.is_abandoned.load(Ordering::Relaxed)
     }
 
-    fn wait_for_place(&self) {
+    /// Ends the slice, and asks for another.
+    fn pause(&self) -> Receiver<()> {
         let (sender, resumed) = sync_channel(0);
         let candidate = self.queue.candidate(&self.state, Waker::Resume(sender));
         let slice = self.slice.take();
@@ -201,21 +208,35 @@ impl Running {
             .lock()
             .pause(candidate, self.used.get(), slice);
         self.used.update(|used| used + slice);
-        self.queue.dispatch();
-        while resumed.recv_timeout(LEASE) == Err(RecvTimeoutError::Timeout) {
+        self.has_place.set(false);
+        resumed
+    }
+
+    fn wait_for_place(&self, resumed: Receiver<()>) {
+        for _ in 0..MAX_LEASES_ASLEEP {
             self.queue.dispatch();
+            if resumed.recv_timeout(LEASE) == Err(RecvTimeoutError::Disconnected) {
+                self.has_place.set(true);
+                return;
+            }
         }
-        self.has_place.set(true);
-        self.end_wait();
+        self.paused.set(Some(resumed));
     }
 }
 
 impl Scheduler for Running {
     fn checkpoint(&self) -> bool {
         self.count_time();
-        if self.slice.get() >= SLICE && self.is_wanted() {
-            self.wait_for_place();
+        if !self.is_wanted() {
+            return false;
         }
+        let resumed = match self.paused.take() {
+            Some(resumed) => resumed,
+            None if self.slice.get() >= SLICE => self.pause(),
+            None => return true,
+        };
+        self.wait_for_place(resumed);
+        self.end_wait();
         self.is_wanted()
     }
 
@@ -239,7 +260,10 @@ impl Scheduler for Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        if self.state.kind != WorkKind::Small || self.has_place.get() {
+        if self.paused.take().is_some() {
+            self.queue.policy.lock().withdraw(self.state.id);
+        }
+        if self.state.kind != WorkKind::Small || !self.used.get().is_zero() {
             self.queue
                 .policy
                 .lock()
