@@ -215,6 +215,8 @@ const PASSWORD: &str = "FIRN_PASSWORD";
 const TOKEN: &str = "FIRN_TOKEN";
 /// Maximum size of a password or token file.
 const MAX_SECRET_BYTES: usize = 4 << 10;
+/// A command reports a failing server soon, where a program would wait for it.
+const RETRIES_OF_ONE_ADDRESS: u32 = 4;
 /// Maximum size of a PEM file.
 const MAX_PEM_BYTES: usize = 1 << 20;
 
@@ -222,6 +224,9 @@ impl TlsArgs {
     /// Returns a client builder for `server` with the TLS settings and credentials applied.
     pub(crate) fn builder(&self, server: &str) -> Result<Builder> {
         let mut builder = firn_client::Client::builder(server);
+        if !server.contains(',') {
+            builder = builder.retries(RETRIES_OF_ONE_ADDRESS);
+        }
         if server.starts_with("https://") {
             let ca = self.ca.clone().or_else(|| host::env_path(CA));
             if let Some(ca) = ca {

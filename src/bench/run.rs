@@ -49,7 +49,8 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         }
         (server, _) => {
             let builder = args.tls.builder(&store::server(server.as_ref()))?;
-            let builder = builder.idempotency_keys(false);
+            // Only the number of threads limits the concurrency.
+            let builder = builder.idempotency_keys(false).connections(usize::MAX);
             let client = Client::build(builder.direct_routing(!args.no_direct_routing))?;
             let ns = match &args.ns {
                 Some(ns) => ns.clone(),

@@ -1,5 +1,6 @@
 //! Blocking wrapper around the asynchronous client. Do not use it inside an async runtime.
 
+mod mirror;
 mod transaction;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use firn_api::status::StatusReply;
 use tokio::runtime::Runtime;
 
 use crate::batch::{Batch, BatchResults};
+pub use crate::blocking::mirror::Mirror;
 pub use crate::blocking::transaction::{Lock, Transaction};
 use crate::client::{self, Builder, DeleteOptions, Durability, Entry, PutOptions, Written};
 use crate::error::{Error, ErrorKind, Result};
@@ -155,6 +157,22 @@ impl Client {
     /// Fails like the asynchronous method.
     pub fn command<W: AsRef<[u8]>>(&self, words: &[W]) -> Result<serde_json::Value> {
         self.runtime.block_on(self.inner.command(words))
+    }
+
+    /// Returns a client for one write with this idempotency key, like [`crate::Client::idempotency_key`].
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// let first = client.idempotency_key("order-17").put("order/17", "apples")?;
+    /// assert_eq!(client.idempotency_key("order-17").put("order/17", "apples")?, first);
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn idempotency_key(&self, key: &str) -> Self {
+        Self {
+            inner: self.inner.idempotency_key(key),
+            runtime: Arc::clone(&self.runtime),
+        }
     }
 
     blocking_methods! {
@@ -829,6 +847,15 @@ impl Scan {
     #[must_use]
     pub fn one_instant(self) -> Self {
         self.snapshot()
+    }
+
+    /// Involves only the shards that own the range, like [`scan::Scan::without_watch_token`].
+    #[must_use]
+    pub fn without_watch_token(self) -> Self {
+        Self {
+            inner: self.inner.without_watch_token(),
+            ..self
+        }
     }
 
     /// Collects fingerprints, like [`scan::Scan::with_fingerprints`].

@@ -1,5 +1,6 @@
 //! The asynchronous client and its requests.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,8 +19,12 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::routes::{RouteKey, key_of_command};
 use crate::scan::{Scan, ScanOptions};
 use crate::tls::Pem;
+use crate::transaction::queue::Queue;
 use crate::transport::{ApiRequest, ApiResponse, Credentials, RetrySettings, Transport};
 use crate::watch::{Watch, WatchOptions};
+
+/// With the renewals of locks and the probes, a node then has at most 64.
+const DEFAULT_CONNECTIONS: usize = 60;
 
 /// A value with its version.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,6 +151,7 @@ pub struct Builder {
     pem: Pem,
     credentials: Option<Credentials>,
     routes_directly: bool,
+    connections: usize,
 }
 
 impl Builder {
@@ -158,10 +164,18 @@ impl Builder {
 
     /// Sets the maximum number of retries of a call that is safe to retry. Each of them may use all addresses.
     ///
-    /// Default: 4. But a client with several addresses goes on until the deadline, if any of them accepts connections.
+    /// Default: a call goes on until the deadline.
     #[must_use]
     pub fn retries(mut self, retries: u32) -> Self {
         self.settings.retries = Some(retries);
+        self
+    }
+
+    /// Sets how many calls run at once, each on a connection of its own. Further calls wait in order, within their
+    /// deadline. Watches and streams do not count. Default: 60.
+    #[must_use]
+    pub fn connections(mut self, connections: usize) -> Self {
+        self.connections = connections;
         self
     }
 
@@ -243,11 +257,14 @@ impl Builder {
             self.settings,
             self.credentials,
             self.routes_directly,
+            self.connections,
         )?;
         Ok(Client {
             transport,
             namespace: "default".into(),
             administered_shard: None,
+            at: None,
+            queue: Arc::default(),
         })
     }
 }
@@ -259,6 +276,10 @@ pub struct Client {
     namespace: String,
     /// Set by [`Client::administering`].
     pub(crate) administered_shard: Option<u16>,
+    /// The snapshot from which a transaction reads.
+    pub(crate) at: Option<String>,
+    /// The transactions that have lost a conflict.
+    pub(crate) queue: Arc<Queue>,
 }
 
 impl Client {
@@ -300,10 +321,12 @@ impl Client {
                 retries: None,
                 repeat_writes: false,
                 idempotency_keys: true,
+                is_urgent: false,
             },
             pem: Pem::default(),
             credentials: None,
             routes_directly: true,
+            connections: DEFAULT_CONNECTIONS,
         }
     }
 
@@ -340,6 +363,40 @@ impl Client {
         client
     }
 
+    /// Returns a client for one write with this idempotency key, of 1 to 255 printable ASCII characters. For ten
+    /// minutes, the same write with the same key only gets the first result, also in another process of the same user.
+    /// Transactions and locks refuse such a client.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let first = client.idempotency_key("order-17").put("order/17", "apples").await?;
+    /// assert_eq!(client.idempotency_key("order-17").put("order/17", "apples").await?, first);
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn idempotency_key(&self, key: &str) -> Self {
+        let mut client = self.clone();
+        client.transport.own_key = Some(key.into());
+        client
+    }
+
+    /// Guards what makes several different writes.
+    pub(crate) fn refuse_own_key(&self) -> Result<()> {
+        if self.transport.own_key.is_none() {
+            return Ok(());
+        }
+        let detail =
+            "an idempotency key names one write, so a transaction or a lock cannot have one";
+        Err(Error::new(ErrorKind::Usage, detail))
+    }
+
+    /// Returns a client that tries each address once, for a request that its caller can do without.
+    pub(crate) fn without_retries(&self) -> Self {
+        let mut client = self.deadline(self.transport.settings.deadline / 3);
+        client.transport.settings.retries = Some(0);
+        client
+    }
+
     /// Reads a key. Returns `None` if the key does not exist.
     ///
     /// ```
@@ -353,9 +410,10 @@ impl Client {
     /// The server returned an error or could not be reached.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         let key = key.as_ref();
-        let Some((target, query)) = self.key_target(key) else {
+        let Some((target, mut query)) = self.key_target(key) else {
             return Ok(self.multi_get(&[key]).await?.pop().flatten());
         };
+        query.add("at", self.at.clone());
         let mut call = ApiRequest::new(Method::GET, query.append_to(target));
         call.route = self.route(key);
         match self.transport.call(call).await {
@@ -383,7 +441,9 @@ impl Client {
             .iter()
             .map(|key| KeyRef::from_bytes(key.as_ref()))
             .collect();
-        let mut call = ApiRequest::new(Method::POST, self.target("mget"));
+        let mut query = Query::default();
+        query.add("at", self.at.clone());
+        let mut call = ApiRequest::new(Method::POST, query.append_to(self.target("mget")));
         (call.idempotent, call.route) = (true, route);
         call.body = encode(&MgetBody { keys })?;
         let reply: MgetReply = self.json(call).await?;

@@ -20,6 +20,8 @@
 //! **Failover.** Give the client several nodes, as in `"db1:8080,db2:8080,db3:8080"`. It uses one until that is
 //! unreachable, silent, stopping or without a quorum, and then the next.
 //!
+//! **Concurrency.** Share one client. It runs [60 calls](Builder::connections) at once, and the others wait in order.
+//!
 //! **Retries.** A request is retried with backoff, within its timeout. Each write of data has an idempotency key, so it
 //! is applied once however often it is sent. If no attempt gets its result, the outcome is unknown, and the error is
 //! [`ErrorKind::Unknown`], [`ErrorKind::Deadline`] or the server's `outcome_unknown` or `deadline_exceeded`. A store
@@ -34,7 +36,8 @@
 //! | [`batch`] | atomic write batches |
 //! | [`scan`] | range scans, paginated or from one snapshot |
 //! | `range` | whole ranges from one snapshot, and the watches that continue them |
-//! | `transaction`, `lock` | [`Client::transact`] and [`Client::lock`] |
+//! | `transaction`, `lock`, `mirror` | [`Client::transact`], [`Client::lock`] and [`Client::mirror`] |
+//! | `held_snapshot`, `task` | snapshots and background tasks that end with their owner |
 //! | [`watch`] | the changefeed, with automatic reconnection |
 //! | `management` | the client's requests that administer a server or a cluster |
 //! | `shards` | the client's requests that administer a sharded store |
@@ -53,15 +56,18 @@ pub mod batch;
 pub mod blocking;
 pub mod client;
 pub mod error;
+mod held_snapshot;
 mod lines;
 mod lock;
 mod management;
+mod mirror;
 mod range;
 mod routes;
 pub mod scan;
 mod shards;
 mod stopwatch;
 pub mod stream;
+mod task;
 mod tls;
 mod transaction;
 mod transport;
@@ -73,6 +79,7 @@ pub use crate::client::{
 };
 pub use crate::error::{Error, ErrorKind};
 pub use crate::lock::Lock;
+pub use crate::mirror::Mirror;
 pub use crate::range::Snapshot;
 pub use crate::scan::{Scan, ScanEntry, ScanOptions};
 pub use crate::transaction::Transaction;

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::transport::chain;
+use crate::transport::Body;
 
 /// Maximum line length. Fits a 256 MiB value, in base64 or with every byte escaped, and its key.
 const MAX_LINE_BYTES: usize = 2 << 30;
@@ -16,7 +14,7 @@ const MAX_LINE_BYTES: usize = 2 << 30;
 /// A line reader over a response body.
 #[derive(Debug)]
 pub(crate) struct Lines {
-    body: Incoming,
+    body: Body,
     buf: BytesMut,
     /// Bytes of `buf` already searched for a newline.
     searched: usize,
@@ -25,7 +23,7 @@ pub(crate) struct Lines {
 }
 
 impl Lines {
-    pub(crate) fn new(body: Incoming) -> Self {
+    pub(crate) fn new(body: Body) -> Self {
         Self {
             body,
             buf: BytesMut::new(),
@@ -51,26 +49,17 @@ impl Lines {
                 .get_or_insert_with(Instant::now)
                 .elapsed();
             let outcome =
-                tokio::time::timeout(idle_timeout.saturating_sub(waited), self.body.frame()).await;
+                tokio::time::timeout(idle_timeout.saturating_sub(waited), self.body.next()).await;
             self.waiting_since = None;
-            let frame = match outcome {
-                Err(_) => {
-                    let detail = "no data or heartbeat from the server";
-                    return Err(Error::new(ErrorKind::Unknown, detail));
-                }
-                Ok(None) => return Ok(None),
-                Ok(Some(Err(error))) => {
-                    return Err(Error::new(ErrorKind::Unknown, chain(&error)));
-                }
-                Ok(Some(Ok(frame))) => frame,
+            let silent = |_| Error::new(ErrorKind::Unknown, "no data or heartbeat from the server");
+            let Some(data) = outcome.map_err(silent)?? else {
+                return Ok(None);
             };
-            if let Ok(data) = frame.into_data() {
-                if self.buf.len() + data.len() > MAX_LINE_BYTES {
-                    let detail = format!("a response line exceeds {MAX_LINE_BYTES} bytes");
-                    return Err(Error::new(ErrorKind::Protocol, detail));
-                }
-                self.buf.extend_from_slice(&data);
+            if self.buf.len() + data.len() > MAX_LINE_BYTES {
+                let detail = format!("a response line exceeds {MAX_LINE_BYTES} bytes");
+                return Err(Error::new(ErrorKind::Protocol, detail));
             }
+            self.buf.extend_from_slice(&data);
         }
     }
 

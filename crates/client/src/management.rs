@@ -28,7 +28,11 @@ impl Client {
     /// # Errors
     /// The server is not ready (the error gives the reason) or could not be reached.
     pub async fn ready(&self) -> Result<()> {
-        self.transport
+        /// That a server is not ready is an answer, and not worth the whole deadline.
+        const RETRIES: u32 = 4;
+        let mut transport = self.transport.clone();
+        transport.settings.retries.get_or_insert(RETRIES);
+        transport
             .call(ApiRequest::new(Method::GET, "/readyz".into()))
             .await
             .map(drop)

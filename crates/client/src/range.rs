@@ -3,7 +3,7 @@
 use firn_api::code::Code;
 use tokio::time::{Instant, sleep};
 
-use crate::backoff::Backoff;
+use crate::backoff::pause_after;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::scan::{Scan, ScanEntry, ScanOptions};
@@ -21,7 +21,7 @@ pub struct Snapshot {
 
 impl Client {
     /// Iterates over one snapshot of a range, page by page. Dropping the scan frees the snapshot. If its node stops, or
-    /// the scan is idle for too long, [`Scan::next`] fails with `snapshot_expired`.
+    /// no entry is taken for 50 seconds, [`Scan::next`] fails with `snapshot_expired`.
     ///
     /// ```
     /// # use firn_client::ScanOptions;
@@ -49,10 +49,21 @@ impl Client {
     /// # Errors
     /// The limit is 0. Otherwise fails like [`Client::get`].
     pub async fn read_range(&self, options: ScanOptions) -> Result<Snapshot> {
+        self.read_range_of_types(options, |_| true).await
+    }
+
+    /// Like [`Client::read_range`], with only the entries whose [`Scan::kind`] is wanted.
+    pub(crate) async fn read_range_of_types(
+        &self,
+        options: ScanOptions,
+        is_wanted: fn(Option<&str>) -> bool,
+    ) -> Result<Snapshot> {
         if options.limit == Some(0) {
             return Err(Error::new(ErrorKind::Usage, "the limit must be at least 1"));
         }
-        let (entries, scan) = self.read_to_end(&|| self.range(options.clone())).await?;
+        let (entries, scan) = self
+            .read_to_end(&|| self.range(options.clone()), is_wanted)
+            .await?;
         let missing = || Error::new(ErrorKind::Protocol, "the page has no watch token");
         Ok(Snapshot {
             entries,
@@ -106,23 +117,25 @@ impl Client {
     pub(crate) async fn read_to_end(
         &self,
         open: &(dyn Fn() -> Scan + Sync),
+        is_wanted: fn(Option<&str>) -> bool,
     ) -> Result<(Vec<ScanEntry>, Scan)> {
         let started_at = Instant::now();
-        let mut backoff = Backoff::FAILURE;
         let mut scan = open();
         let mut entries = Vec::new();
         loop {
             match scan.next().await {
-                Ok(Some(entry)) => entries.push(entry),
+                Ok(Some(entry)) if is_wanted(scan.kind()) => entries.push(entry),
+                Ok(Some(_)) => {}
                 Ok(None) => return Ok((entries, scan)),
                 Err(error) => {
                     let has_time = started_at.elapsed() < self.transport.settings.deadline;
-                    if error.code() != Some(Code::SnapshotExpired) || !has_time {
+                    if error.code() != Some(Code::SnapshotExpired) || !has_time || self.at.is_some()
+                    {
                         return Err(error);
                     }
                     scan = open();
                     entries.clear();
-                    sleep(backoff.next_wait()).await;
+                    sleep(pause_after(started_at.elapsed())).await;
                 }
             }
         }

@@ -6,19 +6,27 @@
 //! | [`Client::scan`] | one for each page | continues through any node |
 //! | [`Scan::snapshot`] | one, streamed in one response | fails |
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{EntryBody, KV_CURSOR, NDJSON, StreamEnd, WatchLine, bytes_member};
-use firn_api::text::percent_encode;
+use firn_api::http::{
+    EntryBody, KV_CURSOR, NDJSON, PREFER, PREFER_LAST_PAGE, PREFER_NO_WATCH_TOKEN, StreamEnd,
+    WatchLine, bytes_member,
+};
 use http::Method;
 use serde::Deserialize;
-use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
 use crate::lines::Lines;
 use crate::routes::RouteKey;
-use crate::transport::{ApiRequest, Transport};
+use crate::transport::ApiRequest;
+
+/// A scan that is in use renews its snapshot after this time. A node keeps an unused one for a minute.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+use crate::held_snapshot::HeldSnapshot;
 
 /// Options of a scan. The default scans all keys in ascending order.
 #[derive(Clone, Debug, Default)]
@@ -64,6 +72,16 @@ impl ScanOptions {
         }
     }
 
+    /// Whether a key is within the bounds.
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.start.as_deref().is_none_or(|start| key >= start)
+            && self.end.as_deref().is_none_or(|end| key < end)
+            && self
+                .prefix
+                .as_deref()
+                .is_none_or(|prefix| key.starts_with(prefix))
+    }
+
     /// Scans in descending order.
     #[must_use]
     pub fn reverse(self) -> Self {
@@ -107,28 +125,6 @@ struct Page {
     fingerprint: Option<String>,
 }
 
-/// A snapshot that a node holds for further pages. Dropping this frees it in the background. If that fails, it expires.
-#[derive(Debug)]
-struct HeldSnapshot {
-    /// `None` once the node has freed it by itself.
-    id: Option<String>,
-    transport: Transport,
-    runtime: Handle,
-}
-
-impl Drop for HeldSnapshot {
-    fn drop(&mut self) {
-        let Some(id) = &self.id else {
-            return;
-        };
-        let target = format!("/v1/snapshots/{}", percent_encode(id.as_bytes(), false));
-        let call = ApiRequest::new(Method::DELETE, target);
-        let transport = self.transport.clone();
-        self.runtime
-            .spawn(async move { drop(transport.call(call).await) });
-    }
-}
-
 /// A scan in progress. [The module](self) says which kinds read one snapshot.
 #[derive(Debug)]
 pub struct Scan {
@@ -149,6 +145,9 @@ pub struct Scan {
     /// Whether all pages come from one snapshot.
     holds_snapshot: bool,
     held: Option<HeldSnapshot>,
+    /// When the last page or renewal was requested.
+    requested_at: Instant,
+    wants_watch_token: bool,
     watch_token: Option<String>,
     /// One for each page. `None` unless they were requested.
     fingerprints: Option<Vec<String>>,
@@ -172,6 +171,8 @@ impl Scan {
             last_key: None,
             holds_snapshot: false,
             held: None,
+            requested_at: Instant::now(),
+            wants_watch_token: true,
             watch_token: None,
             fingerprints: None,
         }
@@ -180,6 +181,15 @@ impl Scan {
     pub(crate) fn holding_snapshot(self) -> Self {
         Self {
             holds_snapshot: true,
+            ..self
+        }
+    }
+
+    /// Gives up the [`Scan::watch_token`] of a [`Client::range`]. The range then involves only the shards that own it.
+    #[must_use]
+    pub fn without_watch_token(self) -> Self {
+        Self {
+            wants_watch_token: false,
             ..self
         }
     }
@@ -262,6 +272,12 @@ impl Scan {
         // Only pages have the token and the fingerprints.
         if self.snapshot && !self.holds_snapshot && self.fingerprints.is_none() {
             return self.next_of_stream().await;
+        }
+        if self.held.is_some()
+            && self.page.len() > 0
+            && self.requested_at.elapsed() >= RENEWAL_INTERVAL
+        {
+            Box::pin(self.renew()).await;
         }
         loop {
             if let Some(mut body) = self.page.next() {
@@ -359,23 +375,14 @@ impl Scan {
         query.add_bytes("prefix", options.prefix.as_deref());
         query.add("reverse", options.reverse.then(|| "true".into()));
         query.add("keys_only", options.keys_only.then(|| "true".into()));
+        query.add("at", self.client.at.clone());
         query
     }
 
-    async fn fetch(&mut self) -> Result<()> {
-        let options = &self.options;
-        let mut query = self.query();
-        let limit = match (options.page, self.left) {
-            (Some(page), Some(left)) => Some(page.min(left)),
-            // Cap the page at the default size, so that a large limit does not request a larger page.
-            (None, Some(left)) => Some(left.min(firn_api::limits::DEFAULT_PAGE_ENTRIES)),
-            (page, None) => page,
-        };
+    /// The request for the entries after the cursor.
+    fn request(&self, mut query: Query, limit: Option<u64>, has_snapshot: bool) -> ApiRequest {
         query.add("limit", limit.map(|limit| limit.to_string()));
-        query.add(
-            "snapshot",
-            (self.holds_snapshot || self.snapshot).then(|| "true".into()),
-        );
+        query.add("snapshot", has_snapshot.then(|| "true".into()));
         query.add(
             "fingerprint",
             self.fingerprints.is_some().then(|| "true".into()),
@@ -386,20 +393,60 @@ impl Scan {
             call.headers.push((KV_CURSOR, cursor.clone()));
         }
         call.route = self.route();
-        let page: Page = self.client.json(call).await?;
+        call
+    }
+
+    /// Keeps the snapshot alive by counting one entry of it. If it is gone, the next page says so.
+    async fn renew(&mut self) {
+        self.requested_at = Instant::now();
+        let mut query = self.query();
+        query.add("count_only", Some("true".into()));
+        let call = self.request(query, Some(1), true);
+        let _ = self.client.without_retries().transport.call(call).await;
+    }
+
+    async fn next_page(&self) -> Result<Page> {
+        let limit = match (self.options.page, self.left) {
+            (Some(page), Some(left)) => Some(page.min(left)),
+            // Cap the page at the default size, so that a large limit does not request a larger page.
+            (None, Some(left)) => Some(left.min(firn_api::limits::DEFAULT_PAGE_ENTRIES)),
+            (page, None) => page,
+        };
+        let is_last = limit.is_some() && limit == self.left;
+        let is_one_snapshot = (self.holds_snapshot || self.snapshot) && self.client.at.is_none();
+        let may_be_only_page = is_last && self.cursor.is_none() && !self.wants_watch_token;
+        if !is_one_snapshot || may_be_only_page {
+            let page: Page = self
+                .client
+                .json(self.request(self.query(), limit, false))
+                .await?;
+            // One page is consistent by itself, but large values may have cut it short.
+            if !is_one_snapshot || page.next_cursor.is_none() || Some(page.count) == limit {
+                return Ok(page);
+            }
+        }
+        let mut call = self.request(self.query(), limit, true);
+        if is_last {
+            call.headers.push((PREFER, PREFER_LAST_PAGE.into()));
+        }
+        if !self.wants_watch_token {
+            call.headers.push((PREFER, PREFER_NO_WATCH_TOKEN.into()));
+        }
+        self.client.json(call).await
+    }
+
+    async fn fetch(&mut self) -> Result<()> {
+        self.requested_at = Instant::now();
+        let page = self.next_page().await?;
         if let Some(fingerprints) = &mut self.fingerprints {
             let missing = || Error::new(ErrorKind::Protocol, "the page has no fingerprint");
             fingerprints.push(page.fingerprint.ok_or_else(missing)?);
         }
-        self.watch_token = page.watch_token;
+        self.watch_token = page.watch_token.filter(|_| self.wants_watch_token);
         if let Some(held) = &mut self.held {
             held.id = page.snapshot;
-        } else if page.snapshot.is_some() {
-            self.held = Some(HeldSnapshot {
-                id: page.snapshot,
-                transport: self.client.transport().clone(),
-                runtime: Handle::current(),
-            });
+        } else {
+            self.held = page.snapshot.map(|id| HeldSnapshot::new(&self.client, id));
         }
         if let Some(EntryBody { key, key_b64, .. }) = page.entries.last() {
             let key = bytes_member("key", key.as_deref(), key_b64.as_deref());

@@ -25,6 +25,12 @@ impl Stopwatch {
         self.monotonic.elapsed().max(wall)
     }
 
+    /// The wall clock at the start, in Unix milliseconds.
+    pub(crate) fn unix_ms(&self) -> u64 {
+        let time = self.wall.duration_since(SystemTime::UNIX_EPOCH);
+        time.unwrap_or_default().as_millis() as u64
+    }
+
     #[cfg(test)]
     pub(crate) fn pretend_to_sleep(&mut self, time: Duration) {
         self.wall -= time;

@@ -1,22 +1,26 @@
-//! Optimistic transactions. The server holds nothing for them.
+//! Optimistic transactions. The server holds no locks for them.
 //!
 //! A transaction records what it reads, and buffers what it writes. It commits as one batch, whose conditions are the
 //! versions and the range fingerprints that it has read. So it is serializable at the instant of that batch. Before
 //! that, its reads may contradict each other, and therefore even a result without writes, or an error, is validated.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+pub(crate) mod queue;
+mod runs;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use tokio::time::{Instant, sleep};
 
-use crate::backoff::Backoff;
 use crate::batch::Batch;
 use crate::client::{Client, Condition, Entry, PutOptions};
 use crate::error::{Error, Result};
 use crate::scan::{ScanEntry, ScanOptions};
+use crate::task::locked;
+use crate::transaction::queue::Footprint;
+pub(crate) use crate::transaction::runs::Runs;
 
 /// The version of an entry that the transaction itself has written.
 const UNCOMMITTED: u64 = 0;
@@ -32,28 +36,62 @@ struct Put {
 struct State {
     /// `None` for a key that did not exist.
     reads: BTreeMap<Bytes, Option<Entry>>,
-    /// The fingerprints of each range that was read.
-    ranges: Vec<Vec<String>>,
+    /// The keys of `reads` that are locks, of which only the holder matters.
+    locks: BTreeSet<Bytes>,
+    /// Each range that was read, with its fingerprints.
+    ranges: Vec<(ScanOptions, Vec<String>)>,
+    /// Why a read of the run's snapshot has failed. The function may have hidden that.
+    snapshot_failure: Option<Error>,
     /// `None` for a delete.
     writes: BTreeMap<Bytes, Option<Put>>,
 }
 
 impl State {
-    fn into_batch(self) -> Batch {
-        let mut batch = Batch::new();
-        // One read comes from one snapshot.
-        if self.writes.is_empty() && self.reads.len() + self.ranges.len() <= 1 {
-            return batch;
+    fn footprint(&self, namespace: &str) -> Footprint {
+        Footprint {
+            namespace: namespace.to_owned(),
+            keys: self.reads.keys().cloned().collect(),
+            ranges: self.ranges.iter().map(|(range, _)| range.clone()).collect(),
+            writes: self.writes.keys().cloned().collect(),
         }
-        for (key, entry) in self.reads {
-            let condition =
-                entry.map_or(Condition::Absent, |entry| Condition::Version(entry.version));
+    }
+
+    /// Names the key or the range that an operation of [`State::to_batch`] checks.
+    fn describe_check(&self, index: usize) -> String {
+        if let Some(key) = self.reads.keys().nth(index) {
+            return format!("the key {}", key.escape_ascii());
+        }
+        let mut pages = self
+            .ranges
+            .iter()
+            .flat_map(|(range, pages)| pages.iter().map(move |_| range));
+        let mut text = "a key".to_owned();
+        if let Some(range) = pages.nth(index - self.reads.len()) {
+            for (words, bound) in [
+                ("with the prefix", &range.prefix),
+                ("from", &range.start),
+                ("before", &range.end),
+            ] {
+                if let Some(bound) = bound {
+                    text += &format!(" {words} {}", bound.escape_ascii());
+                }
+            }
+        }
+        text
+    }
+
+    fn to_batch(&self) -> Batch {
+        let mut batch = Batch::new();
+        for (key, entry) in &self.reads {
+            let condition = entry
+                .as_ref()
+                .map_or(Condition::Absent, |entry| Condition::Version(entry.version));
             batch = batch.check(key, condition);
         }
-        for fingerprint in self.ranges.into_iter().flatten() {
+        for fingerprint in self.ranges.iter().flat_map(|(_, pages)| pages) {
             batch = batch.check_range(fingerprint);
         }
-        for (key, write) in self.writes {
+        for (key, write) in &self.writes {
             let Some(put) = write else {
                 batch = batch.delete(key);
                 continue;
@@ -63,9 +101,9 @@ impl State {
                 ..PutOptions::default()
             };
             batch = if put.is_document {
-                batch.put_json(key, put.value, &options)
+                batch.put_json(key, &put.value, &options)
             } else {
-                batch.put_with(key, put.value, &options)
+                batch.put_with(key, &put.value, &options)
             };
         }
         batch
@@ -80,10 +118,6 @@ pub struct Transaction {
     state: Arc<Mutex<State>>,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Transaction {
     /// Reads a key. The transaction commits only if the key is then unchanged.
     ///
@@ -91,19 +125,27 @@ impl Transaction {
     /// Fails like [`Client::get`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         let key = Bytes::copy_from_slice(key.as_ref());
-        if let Some(write) = lock(&self.state).writes.get(&key) {
+        if let Some(write) = locked(&self.state).writes.get(&key) {
             return Ok(write.as_ref().map(|put| Entry {
                 value: put.value.clone(),
                 version: UNCOMMITTED,
                 expires_at_ms: None,
             }));
         }
-        if let Some(entry) = lock(&self.state).reads.get(&key) {
+        if let Some(entry) = locked(&self.state).reads.get(&key) {
             return Ok(entry.clone());
         }
-        let entry = self.client.get(&key).await?;
+        let entry = self
+            .client
+            .get(&key)
+            .await
+            .inspect_err(|error| self.record(error))?;
         // A concurrent read of the key may have finished first.
-        Ok(lock(&self.state).reads.entry(key).or_insert(entry).clone())
+        Ok(locked(&self.state)
+            .reads
+            .entry(key)
+            .or_insert(entry)
+            .clone())
     }
 
     /// Reads a range. The transaction commits only if the part that was read then has the same keys and versions.
@@ -117,9 +159,20 @@ impl Transaction {
         stored.limit = options
             .limit
             .map(|limit| limit.saturating_add(deletes as u64));
-        let open = || self.client.range(stored.clone()).with_fingerprints();
-        let (entries, scan) = self.client.read_to_end(&open).await?;
-        lock(&self.state).ranges.push(scan.fingerprints().to_vec());
+        let open = || {
+            self.client
+                .range(stored.clone())
+                .with_fingerprints()
+                .without_watch_token()
+        };
+        let (entries, scan) = self
+            .client
+            .read_to_end(&open, |_| true)
+            .await
+            .inspect_err(|error| self.record(error))?;
+        locked(&self.state)
+            .ranges
+            .push((stored, scan.fingerprints().to_vec()));
         for entry in entries {
             merged.entry(entry.key.clone()).or_insert(Some(entry));
         }
@@ -133,17 +186,30 @@ impl Transaction {
         Ok(entries)
     }
 
+    /// Like [`Transaction::get`], but a later write of the same value is no conflict.
+    pub(crate) async fn get_lock(&self, key: &[u8]) -> Result<Option<Entry>> {
+        locked(&self.state)
+            .locks
+            .insert(Bytes::copy_from_slice(key));
+        self.get(key).await
+    }
+
+    fn record(&self, error: &Error) {
+        if self.client.at.is_some()
+            && matches!(
+                error.code(),
+                Some(Code::SnapshotExpired | Code::UnknownParameter)
+            )
+        {
+            locked(&self.state).snapshot_failure = Some(error.clone());
+        }
+    }
+
     /// The transaction's own writes in a range. `None` is a delete.
     fn writes_in(&self, range: &ScanOptions) -> BTreeMap<Bytes, Option<ScanEntry>> {
         let mut writes = BTreeMap::new();
-        for (key, write) in &lock(&self.state).writes {
-            let is_inside = range.start.as_ref().is_none_or(|start| key >= start)
-                && range.end.as_ref().is_none_or(|end| key < end)
-                && range
-                    .prefix
-                    .as_ref()
-                    .is_none_or(|prefix| key.starts_with(prefix));
-            if !is_inside {
+        for (key, write) in &locked(&self.state).writes {
+            if !range.contains(key) {
                 continue;
             }
             let entry = write.as_ref().map(|put| ScanEntry {
@@ -197,65 +263,15 @@ impl Transaction {
     }
 
     fn write(&self, key: &[u8], put: Option<Put>) {
-        lock(&self.state)
+        locked(&self.state)
             .writes
             .insert(Bytes::copy_from_slice(key), put);
     }
 }
 
-/// The runs of one transaction, for the asynchronous and the blocking client.
-pub(crate) struct Runs<'a> {
-    client: &'a Client,
-    /// That of the current run.
-    state: Arc<Mutex<State>>,
-    started_at: Instant,
-    backoff: Backoff,
-}
-
-impl<'a> Runs<'a> {
-    pub(crate) fn new(client: &'a Client) -> Self {
-        Self {
-            client,
-            state: Arc::default(),
-            started_at: Instant::now(),
-            backoff: Backoff::CONTENTION,
-        }
-    }
-
-    pub(crate) fn begin(&mut self) -> Transaction {
-        self.state = Arc::default();
-        Transaction {
-            client: self.client.clone(),
-            state: Arc::clone(&self.state),
-        }
-    }
-
-    /// Commits the run if its function has succeeded, and otherwise only validates its reads. Returns whether the
-    /// function's outcome stands. If not, the backoff has passed, and the function must run again.
-    pub(crate) async fn finish(&mut self, has_succeeded: bool) -> Result<bool> {
-        let mut state = std::mem::take(&mut *lock(&self.state));
-        if !has_succeeded {
-            state.writes.clear();
-        }
-        let batch = state.into_batch();
-        if batch.is_empty() {
-            return Ok(true);
-        }
-        let Err(error) = self.client.batch(batch).await else {
-            return Ok(true);
-        };
-        let has_time = self.started_at.elapsed() < self.client.transport.settings.deadline;
-        if error.code() != Some(Code::ConditionFailed) || !has_time {
-            return Err(error);
-        }
-        sleep(self.backoff.next_wait()).await;
-        Ok(false)
-    }
-}
-
 impl Client {
     /// Runs a function as a serializable transaction, and runs it again after a conflict. So the function should have
-    /// no other effects. If it fails, nothing is written.
+    /// no other effects. If it fails, nothing is written. One that only reads gets a snapshot for its second run.
     ///
     /// ```
     /// # firn_testkit::example::server().run(async |client| {
@@ -272,7 +288,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The function's error, or `condition_failed` if conflicts last until the deadline. Otherwise fails like
+    /// The function's error, or `condition_failed` with the key if conflicts last until the deadline.
+    /// [`ErrorKind::Usage`](crate::ErrorKind::Usage) if the function keeps its transaction. Otherwise fails like
     /// [`Client::put`].
     pub async fn transact<T, E, F>(
         &self,
@@ -282,7 +299,7 @@ impl Client {
         E: From<Error>,
         F: Future<Output = std::result::Result<T, E>>,
     {
-        let mut runs = Runs::new(self);
+        let mut runs = Runs::new(self)?;
         loop {
             let outcome = function(runs.begin()).await;
             let has_succeeded = outcome.is_ok();

@@ -1,34 +1,40 @@
 //! Sends HTTP requests with a timeout, and retries them where that is safe.
 
 mod addresses;
+mod budget;
 mod direct;
+mod pool;
 mod retry;
+mod silence;
 
-use std::error::Error as _;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::http::Problem;
 use firn_api::text::base64_encode;
-use firn_connect::{Connector, Timeouts};
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, SERVER};
+use http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue, RETRY_AFTER, SERVER};
 use http::{Method, Response, StatusCode};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
-use hyper_util::client::legacy::{Client as Pool, Error as PoolError};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use http_body_util::Full;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::routes::{RouteKey, Routes};
-use crate::tls::{Pem, tls_failure};
+use crate::tls::Pem;
 use crate::transport::addresses::Addresses;
+use crate::transport::budget::Budget;
 use crate::transport::direct::Direct;
+pub(crate) use crate::transport::pool::Body;
+use crate::transport::pool::Pool;
 use crate::transport::retry::KeySupport;
 pub(crate) use crate::transport::retry::RetrySettings;
+use crate::transport::silence::Prober;
 
-type HttpPool = Pool<Connector, Full<Bytes>>;
+/// The renewals of locks that run at once, beside the other calls.
+const URGENT_SLOTS: usize = 2;
 
 /// The value of the `Authorization` header. Omitted from `Debug` output.
 #[derive(Clone)]
@@ -62,13 +68,28 @@ impl Credentials {
 /// The connection pool for one store, with timeout and retry settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Transport {
-    pool: HttpPool,
-    /// `None` if all requests go to `addresses`.
+    shared: Arc<Shared>,
+    /// `None` if all requests go to the given addresses.
     direct: Option<Arc<Direct>>,
-    addresses: Arc<Addresses>,
-    key_support: Arc<KeySupport>,
     pub(crate) settings: RetrySettings,
+    /// The idempotency key that the caller has chosen.
+    pub(crate) own_key: Option<Arc<str>>,
+}
+
+/// What the clones of a client have in common.
+#[derive(Debug)]
+struct Shared {
+    addresses: Addresses,
     authorization: Option<HeaderValue>,
+    pool: Pool,
+    /// A call needs one of these, which bounds the connections.
+    slots: Semaphore,
+    urgent_slots: Semaphore,
+    prober: Prober,
+    budget: Mutex<Budget>,
+    key_support: KeySupport,
+    /// Whether an address has ever responded. Until then, they may all be wrong.
+    has_had_response: AtomicBool,
 }
 
 /// An HTTP request.
@@ -132,16 +153,21 @@ pub(crate) struct ApiResponse {
 struct AttemptPlan {
     /// The index of the given address.
     address: usize,
-    /// How long that address may be silent. With `None`, only the call's deadline applies.
-    silence_limit: Option<Duration>,
+    /// How long nothing may be heard of the attempt.
+    silence_limit: Duration,
+    /// Whether an earlier attempt of the call was given up for that.
+    follows_silence: bool,
     /// Whether another attempt follows if this one gets no response.
     may_be_repeated: bool,
 }
 
-/// The timeout for connecting to one of several given addresses, and for the TLS handshake with it.
-const FAILOVER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for connecting to a node of a sharded store, and for the TLS handshake with it.
-const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+impl AttemptPlan {
+    /// The timeout for connecting, and for the TLS handshake. It ends before the silence limit, so that a write that
+    /// was never sent is not in doubt.
+    fn connect_limit(&self) -> Duration {
+        self.silence_limit - self.silence_limit / 3
+    }
+}
 
 impl Transport {
     pub(crate) fn new(
@@ -150,6 +176,7 @@ impl Transport {
         settings: RetrySettings,
         credentials: Option<Credentials>,
         routes_directly: bool,
+        connections: usize,
     ) -> Result<Self> {
         let addresses = Addresses::parse(list)?;
         let tls = if addresses.use_tls() {
@@ -160,62 +187,50 @@ impl Transport {
         } else {
             None
         };
-        let deadline = settings.deadline;
-        // `call` applies the deadline to the handshake and to an idle connection.
-        let mut timeouts = Timeouts {
-            connect: deadline,
-            handshake: None,
-            idle: None,
-        };
-        if addresses.count() > 1 {
-            timeouts.connect = FAILOVER_CONNECT_TIMEOUT.min(deadline / 4);
-            timeouts.handshake = Some(timeouts.connect);
+        if connections == 0 {
+            return Err(Error::new(
+                ErrorKind::Usage,
+                "connections must be at least 1",
+            ));
         }
-        let mut pools = Pool::builder(TokioExecutor::new());
-        pools
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(Duration::from_secs(60));
         let direct = routes_directly.then(|| {
-            // Leave time for the given address.
-            let limit = DIRECT_CONNECT_TIMEOUT.min(deadline / 4);
-            let timeouts = Timeouts {
-                connect: limit,
-                handshake: Some(limit),
-                idle: None,
-            };
-            // This pool connects again if an idle connection closes before any of the request is written. So a node
-            // that has stopped counts as unreachable.
             Arc::new(Direct {
-                pool: pools.build(Connector::new(tls.clone(), timeouts)),
                 scheme: if tls.is_some() { "https" } else { "http" },
                 routes: Routes::default(),
             })
         });
-        // Only the module `retry` knows which requests are safe to retry.
-        pools.retry_canceled_requests(false);
-        Ok(Self {
-            pool: pools.build(Connector::new(tls, timeouts)),
-            direct,
-            addresses: Arc::new(addresses),
-            key_support: Arc::default(),
-            settings,
+        let shared = Shared {
+            addresses,
             authorization: credentials.map(Credentials::header).transpose()?,
+            pool: Pool::new(tls),
+            slots: Semaphore::new(connections.min(Semaphore::MAX_PERMITS)),
+            urgent_slots: Semaphore::new(URGENT_SLOTS),
+            prober: Prober::new(),
+            budget: Mutex::new(Budget::new(Instant::now())),
+            key_support: KeySupport::default(),
+            has_had_response: AtomicBool::default(),
+        };
+        Ok(Self {
+            shared: Arc::new(shared),
+            direct,
+            settings,
+            own_key: None,
         })
     }
 
     /// The number of given addresses.
     pub(crate) fn address_count(&self) -> usize {
-        self.addresses.count()
+        self.shared.addresses.count()
     }
 
     /// The index of the given address that new calls use first.
     pub(crate) fn current_address(&self) -> usize {
-        self.addresses.current()
+        self.shared.addresses.current()
     }
 
     /// Records that an address has failed, and returns the one to use next.
     pub(crate) fn leave_address(&self, address: usize) -> usize {
-        self.addresses.leave(address)
+        self.shared.addresses.leave(address)
     }
 }
 
@@ -224,82 +239,35 @@ fn timeout_error(base: &str, waited: Duration) -> Error {
     Error::new(ErrorKind::Deadline, detail)
 }
 
-/// Sends `call` to `base`, with the headers that `request` has already.
-async fn send(
-    pool: &HttpPool,
-    base: &str,
-    request: http::request::Builder,
+/// Begins a `GET` of a path and a query.
+fn request_to(base: &str, target: &str) -> http::request::Builder {
+    let (scheme, host) = base.split_once("://").unwrap_or_default();
+    let default_port = if scheme == "https" { ":443" } else { ":80" };
+    let host = host.strip_suffix(default_port).unwrap_or(host);
+    http::Request::builder().uri(target).header(HOST, host)
+}
+
+/// Adds the method, the headers and the body of `call` to a request.
+fn complete(
+    mut request: http::request::Builder,
     call: &ApiRequest,
-) -> std::result::Result<Response<Incoming>, AttemptError> {
-    let mut request = request
-        .method(call.method.clone())
-        .uri(format!("{base}{}", call.target));
+) -> Result<http::Request<Full<Bytes>>> {
     for (name, value) in &call.headers {
         request = request.header(*name, value);
     }
     let request = request
-        .body(Full::new(call.body.clone()))
-        .map_err(|e| AttemptError::from(Error::new(ErrorKind::Usage, e)))?;
-    let sent = pool.request(request).await;
-    sent.map_err(|error| connection_error(base, &error).into())
-}
-
-/// Converts the failure of a connection. The outcome is unknown only if the connection has taken the request.
-fn connection_error(base: &str, error: &PoolError) -> Error {
-    if let Some(detail) = tls_failure(error, error.is_connect()) {
-        return Error::new(ErrorKind::Tls, detail);
-    }
-    let detail = match error.source().filter(|_| error.is_connect()) {
-        Some(cause) => format!("{base}: {}", chain(cause)),
-        None => format!("{base}: {}", chain(error)),
-    };
-    let cause = error.source().and_then(|it| it.downcast_ref());
-    if cause.is_some_and(hyper::Error::is_parse) {
-        let detail = format!("the port may belong to another protocol: {detail}");
-        return Error::new(ErrorKind::Protocol, detail);
-    }
-    let had_connection = error.connect_info().is_some();
-    // hyper cancels only a request that it has not begun to write.
-    if !had_connection || cause.is_some_and(hyper::Error::is_canceled) {
-        return Error::new(ErrorKind::Unreachable, detail);
-    }
-    Error::new(ErrorKind::Unknown, detail)
+        .method(call.method.clone())
+        .body(Full::new(call.body.clone()));
+    request.map_err(|error| Error::new(ErrorKind::Usage, error))
 }
 
 /// Turns a response with an error status into an error.
-async fn check(reply: Response<Incoming>) -> std::result::Result<Response<Incoming>, AttemptError> {
+async fn check(reply: Response<Body>) -> std::result::Result<Response<Body>, AttemptError> {
     if reply.status().is_success() || reply.status() == StatusCode::NOT_MODIFIED {
         return Ok(reply);
     }
     let (parts, body) = reply.into_parts();
-    Err(failure(&parts, &read(body).await?))
-}
-
-async fn read(body: Incoming) -> std::result::Result<Bytes, AttemptError> {
-    let read = body.collect().await;
-    Ok(read
-        .map_err(|e| AttemptError::from(Error::new(ErrorKind::Unknown, chain(&e))))?
-        .to_bytes())
-}
-
-/// Like [`read`], but fails if no data arrives for `silence_limit`.
-async fn read_unless_silent(
-    mut body: Incoming,
-    silence_limit: Duration,
-) -> std::result::Result<Bytes, AttemptError> {
-    let mut bytes = Vec::new();
-    loop {
-        let Ok(frame) = tokio::time::timeout(silence_limit, body.frame()).await else {
-            return Err(Error::new(ErrorKind::Deadline, "the response stopped midway").into());
-        };
-        let Some(frame) = frame else {
-            return Ok(bytes.into());
-        };
-        let frame = frame.map_err(|e| Error::new(ErrorKind::Unknown, chain(&e)))?;
-        if let Some(data) = frame.data_ref() {
-            bytes.extend_from_slice(data);
-        }
-    }
+    Err(failure(&parts, &body.read(Duration::MAX).await?))
 }
 
 /// Converts an error response into a failed attempt.
@@ -383,15 +351,4 @@ fn non_problem_error(parts: &http::response::Parts, body: &[u8]) -> Error {
             ..Problem::default()
         }),
     }
-}
-
-/// Formats an error and its causes on one line.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(&format!(": {error}"));
-        cause = error.source();
-    }
-    text
 }

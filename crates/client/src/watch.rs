@@ -12,23 +12,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{NDJSON, WatchLine, bytes_member};
+use firn_api::http::{NDJSON, PREFER, PREFER_TIME, PREFERENCE_APPLIED, WatchLine, bytes_member};
 use http::Method;
 use serde::Deserialize;
+use tokio::time::Instant;
 
-use crate::backoff::Backoff;
+use crate::backoff::pause_after_refusal;
 use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
 use crate::lines::Lines;
+use crate::stopwatch::Stopwatch;
 use crate::transport::{ApiRequest, AttemptError};
 
-/// The heartbeat interval that the client requests if it has one address, and if it can fail over.
-const HEARTBEAT: Duration = Duration::from_secs(10);
-const FAILOVER_HEARTBEAT: Duration = Duration::from_secs(1);
-/// The client reconnects after a silence of this many intervals.
-const SILENT_HEARTBEATS: u32 = 4;
+/// The heartbeat interval that the client requests.
+const HEARTBEAT: Duration = Duration::from_secs(1);
+/// The client reconnects after this long without a line.
+const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 /// The type of a put whose line names none.
-const STRING_TYPE: &str = "string";
+pub(crate) const STRING_TYPE: &str = "string";
 
 /// Options of a watch. The default delivers every future change in the client's namespace.
 #[derive(Clone, Debug)]
@@ -151,12 +152,13 @@ struct TypeMember {
     name: Option<String>,
 }
 
-/// The members that a line has in a sharded store.
+/// The members that a line has in a sharded store, and the time of a heartbeat.
 #[derive(Debug, Default, Deserialize)]
 struct ShardMembers {
     token: Option<String>,
     shard: Option<u16>,
     txn: Option<String>,
+    time_ms: Option<u64>,
     #[serde(default)]
     unreachable_shards: Vec<u16>,
 }
@@ -179,9 +181,22 @@ pub struct Watch {
     failures: usize,
     /// How many of those were `version_too_old`.
     too_old_refusals: usize,
-    backoff: Backoff,
+    first_failed_at: Option<Instant>,
+    wants_time: bool,
+    /// Whether the server of `lines` reports its time.
+    gets_time: bool,
+    /// The time of the last line, in Unix milliseconds.
+    time_ms: Option<u64>,
     /// Total backoff since the last successful line. Approximates how long the server has been unreachable.
     unreachable_for: Duration,
+}
+
+/// What [`Watch::step`] has found.
+pub(crate) enum Step {
+    /// A line, which may have a change, and after that a time up to which all changes were delivered.
+    Line(Option<TypedEvent>, Option<u64>),
+    /// The connection was lost.
+    Interrupted,
 }
 
 /// The reason why reading a line failed.
@@ -203,7 +218,10 @@ impl Watch {
             sharded: ShardMembers::default(),
             lines: None,
             has_first_line: false,
-            backoff: Backoff::FAILURE,
+            first_failed_at: None,
+            wants_time: false,
+            gets_time: false,
+            time_ms: None,
             unreachable_for: Duration::ZERO,
         }
     }
@@ -259,10 +277,7 @@ impl Watch {
                 return Ok(next);
             }
             // The server's first line reports the start position, so no change is discarded here.
-            let advanced = self.advance().await;
-            if let Err(failure) = advanced {
-                self.back_off(failure).await?;
-            }
+            self.step().await?;
         }
     }
 
@@ -280,12 +295,26 @@ impl Watch {
     /// Fails like [`Watch::next`].
     pub async fn next_typed(&mut self) -> Result<TypedEvent> {
         loop {
-            let failure = match self.advance().await {
-                Ok(Some(event)) => return Ok(event),
-                Ok(None) => continue,
-                Err(failure) => failure,
-            };
-            self.back_off(failure).await?;
+            if let Step::Line(Some(event), _) = self.step().await? {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// For a mirror: never gives up on an outage, and asks for the store's time. With a server that does not report
+    /// it, this machine's clock stands in.
+    pub(crate) fn with_time(mut self) -> Self {
+        self.wants_time = true;
+        self.options.patience = Duration::MAX;
+        self
+    }
+
+    /// Reads one line, or deals with one failure.
+    pub(crate) async fn step(&mut self) -> Result<Step> {
+        self.time_ms = None;
+        match self.advance().await {
+            Ok(event) => Ok(Step::Line(event, self.time_ms)),
+            Err(failure) => self.back_off(failure).await.map(|()| Step::Interrupted),
         }
     }
 
@@ -319,10 +348,11 @@ impl Watch {
             self.forget_failures();
             return Err(failed.error);
         }
-        let wait = self
-            .backoff
-            .next_wait()
-            .max(failed.retry_after.unwrap_or_default());
+        let failing_for = self
+            .first_failed_at
+            .get_or_insert_with(Instant::now)
+            .elapsed();
+        let wait = pause_after_refusal(failing_for, failed.error.code(), failed.retry_after);
         self.unreachable_for = self.unreachable_for.saturating_add(wait);
         tokio::time::sleep(wait).await;
         Ok(())
@@ -331,31 +361,22 @@ impl Watch {
     fn forget_failures(&mut self) {
         self.failures = 0;
         self.too_old_refusals = 0;
-        self.backoff = Backoff::FAILURE;
+        self.first_failed_at = None;
         self.unreachable_for = Duration::ZERO;
-    }
-
-    fn heartbeat(&self) -> Duration {
-        if self.client.transport().address_count() > 1 {
-            FAILOVER_HEARTBEAT
-        } else {
-            HEARTBEAT
-        }
     }
 
     /// Reads one line, or connects if there is no connection.
     async fn advance(&mut self) -> std::result::Result<Option<TypedEvent>, WatchFailure> {
-        let idle_timeout = self.heartbeat() * SILENT_HEARTBEATS;
         let Some(lines) = &mut self.lines else {
-            let started_at = tokio::time::Instant::now();
-            let connected = self.connect(idle_timeout).await;
+            let started_at = Instant::now();
+            let connected = self.connect().await;
             if connected.is_err() {
                 // The server may have waited for a leader for much longer than the pause between two tries.
                 self.unreachable_for += started_at.elapsed();
             }
             return connected.map(|()| None);
         };
-        match lines.next(idle_timeout).await {
+        match lines.next(SILENCE_LIMIT).await {
             Ok(Some(line)) => self.handle_line(&line),
             Ok(None) => {
                 let error = Error::new(ErrorKind::Unknown, "the stream ended unexpectedly");
@@ -389,6 +410,12 @@ impl Watch {
                 Some(code) if code.is_transient() => WatchFailure::Retry(error.into()),
                 _ => WatchFailure::Fatal(error),
             });
+        }
+        self.time_ms = sharded.time_ms;
+        let seems_current =
+            self.has_first_line && !line.more && sharded.unreachable_shards.is_empty();
+        if self.wants_time && !self.gets_time && seems_current {
+            self.time_ms = Some(Stopwatch::start().unix_ms());
         }
         // A first line only reports the start. The node may still fail to deliver anything.
         if self.has_first_line {
@@ -472,7 +499,7 @@ impl Watch {
         }))
     }
 
-    async fn connect(&mut self, idle_timeout: Duration) -> std::result::Result<(), WatchFailure> {
+    async fn connect(&mut self) -> std::result::Result<(), WatchFailure> {
         let options = &self.options;
         let mut query = Query::default();
         match self.token() {
@@ -484,10 +511,7 @@ impl Watch {
         query.add_bytes("prefix", options.prefix.as_deref());
         query.add("all_ns", options.all_namespaces.then(|| "true".into()));
         query.add("keys_only", options.keys_only.then(|| "true".into()));
-        query.add(
-            "heartbeat",
-            Some(firn_api::duration::print(self.heartbeat())),
-        );
+        query.add("heartbeat", Some(firn_api::duration::print(HEARTBEAT)));
         let path = if options.all_namespaces {
             "/v1/watch".into()
         } else {
@@ -495,15 +519,19 @@ impl Watch {
         };
         let mut call = ApiRequest::new(Method::GET, query.append_to(path));
         call.headers.push(("accept", NDJSON.into()));
+        if self.wants_time {
+            call.headers.push((PREFER, PREFER_TIME.into()));
+        }
         let transport = self.client.transport();
         let address = self.address;
         // If the caller cancels while this address is silent, the next call uses another.
         self.address = (address + 1) % transport.address_count();
-        let opened = transport.open(&call, address, idle_timeout).await;
+        let opened = transport.open(&call, address, self.failures > 0).await;
         self.address = address;
         match opened {
-            Ok(body) => {
-                self.lines = Some(Lines::new(body));
+            Ok(response) => {
+                self.gets_time = response.headers().contains_key(PREFERENCE_APPLIED);
+                self.lines = Some(Lines::new(response.into_body()));
                 self.has_first_line = false;
                 Ok(())
             }

@@ -1,5 +1,11 @@
 //! `firn-client` through a proxy that fails. The blocking client runs the code of the asynchronous one.
 
+#[cfg(target_os = "linux")]
+mod burst;
+mod mirror;
+mod slow;
+mod transactions;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,14 +62,20 @@ fn paged() -> ScanOptions {
     }
 }
 
-#[test]
-fn a_write_is_applied_once() {
-    let Setup { db, proxy, .. } = &Setup::with_keys("");
-    let cases = include_str!("../../clients/packages/retries.json");
-    for case in serde_json::from_str::<Vec<Value>>(cases).unwrap() {
+/// Runs cases that all clients share.
+fn check_retries(Setup { db, proxy, .. }: &Setup, cases: &str, has_own_keys: bool) {
+    for (index, case) in serde_json::from_str::<Vec<Value>>(cases)
+        .unwrap()
+        .into_iter()
+        .enumerate()
+    {
         db.put("n", "0").unwrap();
         proxy.script(case["script"].as_str().unwrap());
-        let outcome = match connect(&[&proxy.address]).batch(Batch::new().increment("n", 1)) {
+        let mut client = connect(&[&proxy.address]);
+        if has_own_keys {
+            client = client.idempotency_key(&format!("case-{index}"));
+        }
+        let outcome = match client.batch(Batch::new().increment("n", 1)) {
             Ok(_) => "ok",
             Err(error) if matches!(error.kind, ErrorKind::Unknown) => "unknown",
             Err(error) => error.code().unwrap().name(),
@@ -79,6 +91,61 @@ fn a_write_is_applied_once() {
         });
         assert_eq!(seen, case);
     }
+}
+
+#[test]
+fn another_client_repeats_a_write_with_the_callers_key() {
+    let setup = Setup::with_keys("");
+    check_retries(
+        &setup,
+        include_str!("../../clients/packages/own_keys.json"),
+        true,
+    );
+    let keyed = || connect(&[&setup.server.address]).idempotency_key("order 17&/+");
+    let add = |by| keyed().batch(Batch::new().increment("m", by));
+    assert_eq!(add(1).unwrap(), add(1).unwrap());
+    assert_eq!(add(2).unwrap_err().code(), Some(Code::IdempotencyKeyReused));
+    assert_eq!(setup.db.get("m").unwrap().unwrap().value, "1");
+    let refused = keyed().transact(|tx| tx.get("m")).unwrap_err();
+    assert!(matches!(refused.kind, ErrorKind::Usage));
+}
+
+#[test]
+fn a_short_range_is_one_request() {
+    let Setup { db, proxy, .. } = &Setup::with_keys("abc");
+    let client = connect(&[&proxy.address]);
+    let range = || client.range(ScanOptions::default().limit(2));
+    assert_eq!(keys(range().map(Result::unwrap)), "ab");
+    assert_eq!(
+        keys(range().without_watch_token().map(Result::unwrap)),
+        "ab"
+    );
+    let requests = proxy.script("");
+    assert_eq!(
+        Vec::from_iter(requests.iter().map(|line| line.contains("snapshot"))),
+        [true, false]
+    );
+    // Large values cut the page short, and the range is still one snapshot.
+    db.put(
+        "a",
+        "x".repeat(firn_api::limits::DEFAULT_PAGE_BYTES as usize),
+    )
+    .unwrap();
+    let mut cut = range().without_watch_token();
+    cut.next().unwrap().unwrap();
+    db.delete("b").unwrap();
+    assert_eq!(keys(cut.map(Result::unwrap)), "b");
+}
+
+#[test]
+fn a_write_is_applied_once() {
+    let setup = Setup::with_keys("");
+    check_retries(
+        &setup,
+        include_str!("../../clients/packages/retries.json"),
+        false,
+    );
+    let Setup { db, proxy, .. } = &setup;
     let client = connect(&[&proxy.address]);
     proxy.script("lose");
     assert_eq!(client.command(&["INCR", "m"]).unwrap(), 1);
@@ -91,6 +158,7 @@ fn a_write_is_applied_once() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn a_failed_node_is_left() {
     let Setup { proxy, server, .. } = &Setup::with_keys("");
     let dead = free_address();
@@ -102,7 +170,6 @@ fn a_failed_node_is_left() {
         assert!(client.get(step).unwrap().is_some());
         assert_eq!(proxy.script("").len(), 1, "{step}");
     }
-    // An election may take more than the retries of a client with one address.
     proxy.script(&"refuse no_leader,".repeat(8));
     connect(&[&dead, &proxy.address]).put("a", "1").unwrap();
     let nowhere = connect(&[&dead, &dead]).deadline(HOUR);
@@ -246,4 +313,23 @@ fn a_lock_excludes_and_fences() {
     assert!(successor.token() > late.token());
     successor.release().unwrap();
     assert_eq!(db.count(ScanOptions::default()).unwrap(), 0);
+}
+
+#[test]
+fn a_renewing_lock_tells_its_holder_of_a_loss() {
+    let Setup { db, proxy, .. } = &Setup::with_keys("");
+    let client = connect(&[&proxy.address]);
+    // On a busy machine, a short lock may run out before its second renewal.
+    let mut ttl = Duration::from_millis(300);
+    let lock = until("no lock is renewed twice", || {
+        ttl *= 2;
+        let lock = client.lock("lock", ttl, TIMEOUT).ok()?.renewing();
+        (!lock.wait_lost(ttl)).then_some(lock)
+    });
+    proxy.script(&"stall HTTP,".repeat(100));
+    let successor = db.lock("lock", HOUR, TIMEOUT).unwrap();
+    assert!(!lock.is_held() && lock.wait_lost(TIMEOUT));
+    assert!(successor.is_held());
+    db.delete("lock").unwrap();
+    assert!(successor.extend(HOUR).is_err() && !successor.is_held());
 }

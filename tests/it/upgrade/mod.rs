@@ -1,5 +1,6 @@
 //! The data, the backups and the nodes of earlier releases.
 
+mod client;
 mod format_version;
 mod old_backups;
 mod old_data;

@@ -35,7 +35,7 @@ impl Client {
         &self,
         mut function: impl FnMut(&Transaction) -> std::result::Result<T, E>,
     ) -> std::result::Result<T, E> {
-        let mut runs = Runs::new(&self.inner);
+        let mut runs = Runs::new(&self.inner)?;
         loop {
             let outcome = function(&Transaction {
                 inner: runs.begin(),
@@ -128,6 +128,25 @@ impl Lock {
     /// Returns the fencing token, which is higher for each later holder of the key.
     pub fn token(&self) -> u64 {
         self.inner.token()
+    }
+
+    /// Like [`crate::Lock::renewing`]. The client's own thread renews the lock.
+    pub fn renewing(self) -> Self {
+        Self {
+            inner: self.inner.renewing(),
+            ..self
+        }
+    }
+
+    /// Like [`crate::Lock::is_held`].
+    pub fn is_held(&self) -> bool {
+        self.inner.is_held()
+    }
+
+    /// Waits up to `limit` for [`crate::Lock::lost`]. Returns whether the lock is lost.
+    pub fn wait_lost(&self, limit: Duration) -> bool {
+        self.runtime
+            .block_on(async { tokio::time::timeout(limit, self.inner.lost()).await.is_ok() })
     }
 
     /// Blocking version of [`crate::Lock::check`].

@@ -4,57 +4,63 @@
 //! reach only servers that have named the store's ID. A write is sent to the given address only if the owner has
 //! certainly not applied it. The module `retry` handles the other cases.
 
-use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_api::http::KV_CALL;
 use firn_api::shard_map::{KV_MISROUTED, KV_ROUTE, KV_STORE, ShardMap};
 use http::header::AUTHORIZATION;
-use http::{HeaderValue, Method, Response};
-use hyper::body::Incoming;
+use http::{Method, Response, request};
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, ErrorKind};
 use crate::routes::{Node, RouteKey, Routes};
 use crate::transport::addresses::Addresses;
+use crate::transport::pool::Pool;
 use crate::transport::{
-    ApiRequest, AttemptError, AttemptPlan, HttpPool, Transport, check, read, send, timeout_error,
+    ApiRequest, AttemptError, AttemptPlan, Body, Transport, check, complete, request_to,
+    timeout_error,
 };
 
-/// A node that has not begun to respond after this time gets no further requests until it has passed a probe. Also the
-/// timeout of a probe, and of a request for the map.
+/// The timeout for connecting to a node, and for the TLS handshake. It leaves time for the given address.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of a probe, and of a request for the map.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many other nodes are asked for the map if the given address does not answer.
 const SPARE_SOURCES: usize = 3;
 
 type Attempt<T> = Result<T, AttemptError>;
 
-/// The connections to the nodes of a sharded store, and the choice among them.
+/// The choice among the nodes of a sharded store.
 #[derive(Debug)]
 pub(super) struct Direct {
-    pub(super) pool: HttpPool,
     /// That of the given address.
     pub(super) scheme: &'static str,
     pub(super) routes: Routes,
 }
 
 impl Direct {
+    fn base_of(&self, node: &Node) -> String {
+        format!("{}://{}", self.scheme, node.address)
+    }
+
     async fn send(
         &self,
+        pool: &Pool,
         node: &Node,
+        mut request: request::Builder,
         call: &ApiRequest,
-        authorization: Option<&HeaderValue>,
-    ) -> Attempt<Response<Incoming>> {
-        let base = format!("{}://{}", self.scheme, node.address);
-        let mut request = http::Request::builder().header(KV_STORE, &node.store);
+    ) -> Attempt<Response<Body>> {
+        let base = self.base_of(node);
+        request = request.header(KV_STORE, &node.store);
         if let Some(route) = &call.route {
             request = request.header(KV_ROUTE, route.header());
         }
-        if let Some(authorization) = authorization {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-        let reply = send(&self.pool, &base, request, call).await?;
+        let reply = pool
+            .send(&base, complete(request, call)?, CONNECT_TIMEOUT)
+            .await?;
         if reply.headers().get(KV_STORE) == Some(&node.store) {
             return Ok(reply);
         }
@@ -70,13 +76,23 @@ impl Direct {
     }
 
     /// Lets requests go to a node if it is ready and belongs to the store.
-    async fn probe(&self, node: &Node) {
+    async fn probe(&self, pool: &Pool, node: &Node) {
         let call = ApiRequest::new(Method::GET, "/readyz".into());
         let is_ready = async {
-            Addresses::parse(&format!("{}://{}", self.scheme, node.address)).ok()?;
-            let reply = self.send(node, &call, None).await.ok()?;
+            let base = self.base_of(node);
+            Addresses::parse(&base).ok()?;
+            let reply = self
+                .send(pool, node, request_to(&base, &call.target), &call)
+                .await
+                .ok()?;
             // A connection is kept only if its response was read to the end.
-            read(check(reply).await.ok()?.into_body()).await.ok()
+            check(reply)
+                .await
+                .ok()?
+                .into_body()
+                .read(NODE_TIMEOUT)
+                .await
+                .ok()
         };
         match timeout(NODE_TIMEOUT, is_ready).await {
             Ok(Some(_)) => self.routes.trust(node, Instant::now()),
@@ -97,7 +113,7 @@ impl Transport {
         &self,
         call: &ApiRequest,
         plan: AttemptPlan,
-    ) -> Attempt<Response<Incoming>> {
+    ) -> Attempt<Response<Body>> {
         if let (Some(direct), Some(route)) = (&self.direct, &call.route) {
             let (node, wants_fetch) = direct.routes.choose(route, Instant::now());
             if wants_fetch {
@@ -110,31 +126,48 @@ impl Transport {
         self.send_to_given(call, plan).await
     }
 
-    async fn send_to_given(
-        &self,
-        call: &ApiRequest,
-        plan: AttemptPlan,
-    ) -> Attempt<Response<Incoming>> {
-        let attempt = pin!(self.send_to_address(call, plan.address));
-        let Some(limit) = plan.silence_limit else {
-            return attempt.await;
+    /// Begins a request with the credentials and the name of a new attempt. Also returns the attempt's number.
+    fn begin_request(&self, base: &str, call: &ApiRequest) -> (u64, request::Builder) {
+        let (number, name) = self.shared.prober.name_attempt();
+        let mut request = request_to(base, &call.target).header(KV_CALL, name);
+        if let Some(authorization) = &self.shared.authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        (number, request)
+    }
+
+    async fn send_to_given(&self, call: &ApiRequest, plan: AttemptPlan) -> Attempt<Response<Body>> {
+        let base = self.shared.addresses.base(plan.address);
+        let (number, request) = self.begin_request(base, call);
+        // With nothing to go on to, only the deadline limits the time.
+        let is_only_chance = self.address_count() == 1 && self.settings.retries == Some(0);
+        let connect_limit = if is_only_chance {
+            self.settings.deadline
+        } else {
+            plan.connect_limit()
         };
-        match timeout(limit, attempt).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(timeout_error(self.addresses.base(plan.address), limit).into()),
+        tokio::select! {
+            biased;
+            outcome = self.send_to_address(base, request, call, connect_limit) => outcome,
+            () = self.shared.prober.silence(&self.shared.pool, base, number, plan), if plan.may_be_repeated => {
+                Err(timeout_error(base, plan.silence_limit).into())
+            }
         }
     }
 
     async fn send_to_address(
         &self,
+        base: &str,
+        request: request::Builder,
         call: &ApiRequest,
-        address: usize,
-    ) -> Attempt<Response<Incoming>> {
-        let mut request = http::Request::builder();
-        if let Some(authorization) = &self.authorization {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-        let reply = send(&self.pool, self.addresses.base(address), request, call).await?;
+        connect_limit: Duration,
+    ) -> Attempt<Response<Body>> {
+        let reply = self
+            .shared
+            .pool
+            .send(base, complete(request, call)?, connect_limit)
+            .await?;
+        self.shared.has_had_response.store(true, Ordering::Relaxed);
         if let Some(direct) = &self.direct {
             let store = reply.headers().get(KV_STORE);
             // An error without the header may come from a proxy.
@@ -151,28 +184,33 @@ impl Transport {
         node: &Node,
         call: &ApiRequest,
         plan: AttemptPlan,
-    ) -> Attempt<Response<Incoming>> {
+    ) -> Attempt<Response<Body>> {
         let avoid_node = || {
             direct.routes.distrust(node);
             self.refresh();
         };
-        let mut attempt = pin!(async {
-            let reply = direct.send(node, call, self.authorization.as_ref()).await?;
+        let pool = &self.shared.pool;
+        let base = direct.base_of(node);
+        let (number, request) = self.begin_request(&base, call);
+        let mut attempt = Box::pin(async {
+            let reply = direct.send(pool, node, request, call).await?;
             if reply.headers().contains_key(KV_MISROUTED) {
                 self.refresh();
             }
             check(reply).await
         });
-        let limit = NODE_TIMEOUT.min(self.settings.deadline / 2);
-        let outcome = match timeout(limit, &mut attempt).await {
-            Ok(outcome) => outcome,
-            Err(_) => {
+        let outcome = tokio::select! {
+            biased;
+            outcome = &mut attempt => outcome,
+            () = self.shared.prober.silence(pool, &base, number, plan) => {
                 avoid_node();
                 if call.idempotent {
+                    drop(attempt);
+                    let plan = AttemptPlan { follows_silence: true, ..plan };
                     return self.send_to_given(call, plan).await;
                 }
                 if plan.may_be_repeated {
-                    return Err(timeout_error(&node.address, limit).into());
+                    return Err(timeout_error(&base, plan.silence_limit).into());
                 }
                 attempt.await
             }
@@ -218,7 +256,8 @@ impl Transport {
             let map = transport.fetch_map(&direct).await;
             for node in direct.routes.end_fetch(map.as_ref(), Instant::now()) {
                 let direct = Arc::clone(&direct);
-                tokio::spawn(async move { direct.probe(&node).await });
+                let shared = Arc::clone(&transport.shared);
+                tokio::spawn(async move { direct.probe(&shared.pool, &node).await });
             }
         });
     }
@@ -231,13 +270,18 @@ impl Transport {
         for source in sources {
             let fetch = async {
                 let reply = match &source {
-                    None => self.send_to_address(&call, self.current_address()).await?,
+                    None => {
+                        let base = self.shared.addresses.base(self.current_address());
+                        let (_, request) = self.begin_request(base, &call);
+                        self.send_to_address(base, request, &call, NODE_TIMEOUT)
+                            .await?
+                    }
                     Some(node) => {
-                        let sent = direct.send(node, &call, self.authorization.as_ref());
-                        check(sent.await?).await?
+                        let (_, request) = self.begin_request(&direct.base_of(node), &call);
+                        check(direct.send(&self.shared.pool, node, request, &call).await?).await?
                     }
                 };
-                read(reply.into_body()).await
+                Attempt::Ok(reply.into_body().read(NODE_TIMEOUT).await?)
             };
             if let Ok(Ok(body)) = timeout(NODE_TIMEOUT, fetch).await {
                 return serde_json::from_slice(&body).ok();

@@ -7,28 +7,37 @@
 //! 2. Such a write then ends with its stored result, or with an unknown outcome. A refusal of a later attempt says
 //!    nothing about the earlier one.
 //! 3. The key is a query parameter, because a server that knows no keys refuses that, but would ignore the header.
+//! 4. A key that the caller has chosen is never left out.
+//! 5. A call has a slot during each attempt. It keeps it in between, so that an outage meets only so many calls.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::limits::IDEMPOTENCY_WINDOW_MS;
-use hyper::body::Incoming;
+use firn_api::text::percent_encode;
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backoff::{Backoff, unique_id, with_jitter};
+use crate::backoff::{pause_after_refusal, unique_id, with_jitter};
 use crate::error::{Error, ErrorKind, Result};
 use crate::stopwatch::Stopwatch;
+use crate::task::locked;
 use crate::transport::{
-    ApiRequest, ApiResponse, AttemptError, AttemptPlan, Transport, read, read_unless_silent,
-    timeout_error,
+    ApiRequest, ApiResponse, AttemptError, AttemptPlan, Body, Transport, timeout_error,
 };
 
-const DEFAULT_RETRIES: u32 = 4;
-/// With one address, a `no_leader` error that took at least this long is not retried.
+/// The bounds of the first silence limit. It doubles with each round that reaches it, in case no probe gets through.
+const MIN_SILENCE_LIMIT: Duration = Duration::from_millis(500);
+const MAX_SILENCE_LIMIT: Duration = Duration::from_secs(3);
+/// How long a call tries addresses that seem to be wrong.
+const MISDIRECTED_LIMIT: Duration = Duration::from_secs(3);
+/// The bounds of the least pause between counted retries, which would otherwise be used up within an election.
+const MIN_COUNTED_PAUSE: Duration = Duration::from_millis(50);
+const MAX_COUNTED_PAUSE: Duration = Duration::from_secs(2);
+/// With counted retries and one address, a `no_leader` error that took at least this long is not retried.
 const NO_LEADER_RETRY_LIMIT: Duration = Duration::from_secs(5);
-/// How long one of several addresses may be silent. It doubles with each silent attempt, since the request may be slow.
-const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 /// How long a write with an unknown outcome is repeated, whatever the deadline. The server remembers it far longer.
 const REPEAT_LIMIT: Duration = Duration::from_millis(IDEMPOTENCY_WINDOW_MS / 5);
 /// How long writes go without a key after the store has refused one. It may be upgraded meanwhile.
@@ -44,6 +53,14 @@ pub(crate) struct RetrySettings {
     /// Repeat unconditional writes even without an idempotency key.
     pub(crate) repeat_writes: bool,
     pub(crate) idempotency_keys: bool,
+    /// Whether calls use the slots that are reserved for locks.
+    pub(crate) is_urgent: bool,
+}
+
+impl RetrySettings {
+    fn silence_limit(&self) -> Duration {
+        (self.deadline / 3).clamp(MIN_SILENCE_LIMIT, MAX_SILENCE_LIMIT)
+    }
 }
 
 /// When the store last refused an idempotency key.
@@ -52,12 +69,12 @@ pub(super) struct KeySupport(Mutex<Option<Instant>>);
 
 impl KeySupport {
     fn is_likely(&self) -> bool {
-        let refused_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let refused_at = locked(&self.0);
         refused_at.is_none_or(|at| at.elapsed() >= KEYLESS_PERIOD)
     }
 
     fn record_refusal(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *locked(&self.0) = Some(Instant::now());
     }
 }
 
@@ -73,6 +90,15 @@ enum Remedy {
     OtherAddress,
 }
 
+/// The failed attempts since the last pause, at most one for each address.
+#[derive(Default)]
+struct Round {
+    failures: usize,
+    /// Whether one of them is likely to pass, as during an election.
+    is_store_recovering: bool,
+    has_timed_out: bool,
+}
+
 /// The attempts of one call.
 struct Attempts<'a> {
     transport: &'a Transport,
@@ -84,13 +110,15 @@ struct Attempts<'a> {
     address: usize,
     /// The number of addresses that may serve the call.
     candidates: usize,
-    /// The addresses that have failed since the last wait.
-    failed_in_round: usize,
-    /// Whether one of those failures is likely to pass, as during an election.
-    is_store_recovering: bool,
-    retries_left: u32,
-    backoff: Backoff,
+    slot: Option<SemaphorePermit<'a>>,
+    round: Round,
+    /// `None` if only the deadline ends them.
+    retries_left: Option<u32>,
     silence_limit: Duration,
+    has_met_silence: bool,
+    first_failed_at: Option<Instant>,
+    /// The error of the call, if no further attempt begins.
+    last_error: Option<Error>,
     started_at: Instant,
     attempted_at: Instant,
     /// The error of an earlier attempt whose write may have been applied.
@@ -106,12 +134,17 @@ impl<'a> Attempts<'a> {
             transport.address_count()
         };
         let may_retry = candidates > 1 || settings.retries != Some(0);
-        let wants_key = call.takes_idempotency_key && settings.idempotency_keys && may_retry;
+        let wants_key = settings.idempotency_keys && may_retry;
+        let key = match &transport.own_key {
+            _ if !call.takes_idempotency_key => None,
+            Some(key) => Some(percent_encode(key.as_bytes(), false)),
+            None => (wants_key && transport.shared.key_support.is_likely()).then(unique_id),
+        };
         let mut key_offset = None;
-        if wants_key && transport.key_support.is_likely() {
+        if let Some(key) = key {
             key_offset = Some(call.target.len());
             let separator = if call.target.contains('?') { '&' } else { '?' };
-            call.target += &format!("{separator}idempotency_key={}", unique_id());
+            call.target += &format!("{separator}idempotency_key={key}");
         }
         let now = Instant::now();
         Self {
@@ -122,11 +155,13 @@ impl<'a> Attempts<'a> {
             was_key_refused: false,
             address: transport.current_address(),
             candidates,
-            failed_in_round: 0,
-            is_store_recovering: false,
-            retries_left: settings.retries.unwrap_or(DEFAULT_RETRIES),
-            backoff: Backoff::FAILURE,
-            silence_limit: SILENCE_LIMIT.min(settings.deadline / 3),
+            slot: None,
+            round: Round::default(),
+            retries_left: settings.retries,
+            silence_limit: settings.silence_limit(),
+            has_met_silence: false,
+            first_failed_at: None,
+            last_error: None,
             started_at: now,
             attempted_at: now,
             in_doubt: None,
@@ -151,6 +186,33 @@ impl<'a> Attempts<'a> {
         self.call.unconditional_write && self.transport.settings.repeat_writes
     }
 
+    async fn wait_for_slot(&mut self) -> Result<()> {
+        if self.slot.is_some() {
+            return Ok(());
+        }
+        let Transport {
+            shared, settings, ..
+        } = self.transport;
+        let slots = if settings.is_urgent {
+            &shared.urgent_slots
+        } else {
+            &shared.slots
+        };
+        let Ok(Ok(slot)) = timeout(self.time_left(), slots.acquire()).await else {
+            let detail = "earlier calls have used all connections until the timeout, and nothing was sent; make fewer \
+                          calls at once, or raise the deadline or Builder::connections";
+            let unsent = || Error::new(ErrorKind::Unreachable, detail);
+            return Err(self.last_error.take().unwrap_or_else(unsent));
+        };
+        self.slot = Some(slot);
+        if self.first_failed_at.is_none() {
+            // Other calls may have failed over meanwhile.
+            self.address = self.transport.current_address();
+            self.key_age = Stopwatch::start();
+        }
+        Ok(())
+    }
+
     /// Begins an attempt, unless the process has paused for so long that a write may no longer be repeated.
     fn plan(&mut self) -> Result<AttemptPlan> {
         if let Some(error) = &self.in_doubt
@@ -159,18 +221,18 @@ impl<'a> Attempts<'a> {
             return Err(error.clone());
         }
         self.attempted_at = Instant::now();
-        let is_last = self.retries_left == 0 && self.failed_in_round + 1 >= self.candidates;
+        let is_last = self.retries_left == Some(0) && self.round.failures + 1 >= self.candidates;
         let may_be_repeated = !is_last && self.is_repeatable_after(self.silence_limit);
-        let fails_over = may_be_repeated && self.candidates > 1;
         Ok(AttemptPlan {
             address: self.address,
-            silence_limit: fails_over.then_some(self.silence_limit),
+            silence_limit: self.silence_limit,
+            follows_silence: self.has_met_silence,
             may_be_repeated,
         })
     }
 
     fn deadline_error(&self) -> AttemptError {
-        let base = self.transport.addresses.base(self.address);
+        let base = self.transport.shared.addresses.base(self.address);
         timeout_error(base, self.transport.settings.deadline).into()
     }
 
@@ -181,6 +243,7 @@ impl<'a> Attempts<'a> {
         let is_reply_too_large =
             self.call.may_have_large_reply && code == Some(Code::LimitExceeded);
         if (is_key_refused || is_reply_too_large)
+            && self.transport.own_key.is_none()
             && (self.in_doubt.is_none() || self.may_apply_twice())
             && let Some(offset) = self.key_offset.take()
         {
@@ -188,18 +251,24 @@ impl<'a> Attempts<'a> {
             self.was_key_refused = is_key_refused;
             return Ok(Duration::ZERO);
         }
-        if matches!(failed.error.kind, ErrorKind::Deadline) {
-            self.silence_limit = self.silence_limit.saturating_mul(2);
-        }
+        let is_silent = matches!(failed.error.kind, ErrorKind::Deadline);
+        self.has_met_silence |= is_silent;
+        self.round.has_timed_out |=
+            code.is_none() && self.attempted_at.elapsed() >= self.silence_limit / 2;
+        let adds_load = is_silent
+            || matches!(
+                code,
+                Some(Code::Overloaded | Code::TooManyConnections | Code::DeadlineExceeded)
+            );
         let is_in_doubt = !self.call.idempotent && failed.is_outcome_unknown();
         if is_in_doubt {
             self.in_doubt = Some(failed.error.clone());
         }
-        if let Some(wait) = self.choose_next_attempt(&failed)
-            && wait < self.time_left()
-            && (self.in_doubt.is_none() || self.is_repeatable_after(wait))
-        {
-            return Ok(wait);
+        let mut wait = self.choose_next_attempt(&failed);
+        if adds_load && let Some(least) = wait {
+            let for_token =
+                locked(&self.transport.shared.budget).take(Instant::now(), self.time_left());
+            wait = for_token.map(|for_token| for_token.max(least));
         }
         // The server stores these failures under the key, so no attempt can have succeeded.
         let is_stored_result = self.key_offset.is_some()
@@ -207,13 +276,24 @@ impl<'a> Attempts<'a> {
                 code,
                 Some(Code::ConditionFailed | Code::WrongType | Code::InvalidArgument)
             );
-        Err(match self.in_doubt.take() {
+        let error = match &self.in_doubt {
             Some(earlier) if !is_in_doubt && !is_stored_result => Error {
+                kind: earlier.kind.clone(),
                 detail: format!("{}; the retry failed: {}", earlier.detail, failed.error),
-                ..earlier
             },
             _ => failed.error,
-        })
+        };
+        let Some(wait) =
+            wait.filter(|wait| self.in_doubt.is_none() || self.is_repeatable_after(*wait))
+        else {
+            return Err(error);
+        };
+        // These may concern one shard or one key, and must not hold up the calls for others.
+        if !wait.is_zero() && matches!(code, Some(Code::NoLeader | Code::KeyLocked)) {
+            self.slot = None;
+        }
+        self.last_error = Some(error);
+        Ok(wait)
     }
 
     /// Moves to the address of the next attempt, and returns the wait before it. `None` if no attempt would help.
@@ -222,42 +302,61 @@ impl<'a> Attempts<'a> {
         if remedy == Remedy::Nothing {
             return None;
         }
+        let failing_for = self
+            .first_failed_at
+            .get_or_insert_with(Instant::now)
+            .elapsed();
+        let code = failed.error.code();
+        let is_known = self
+            .transport
+            .shared
+            .has_had_response
+            .load(Ordering::Relaxed);
         let is_misdirected = remedy == Remedy::OtherAddress
-            || matches!(failed.error.kind, ErrorKind::Unreachable)
-            || failed.error.code() == Some(Code::NotLeader);
-        self.is_store_recovering |= !is_misdirected;
+            || matches!(failed.error.kind, ErrorKind::Unreachable) && !is_known
+            || code == Some(Code::NotLeader);
+        self.round.is_store_recovering |= !is_misdirected;
         if remedy != Remedy::Wait && self.candidates > 1 {
             self.address = self.transport.leave_address(self.address);
-            self.failed_in_round += 1;
-            if self.failed_in_round < self.candidates {
-                return Some(Duration::ZERO);
+            self.round.failures += 1;
+            if self.round.failures < self.candidates {
+                return (!self.time_left().is_zero()).then_some(Duration::ZERO);
             }
         }
-        self.failed_in_round = 0;
-        let is_recovering = std::mem::take(&mut self.is_store_recovering);
-        if remedy == Remedy::OtherAddress && !is_recovering {
+        let round = std::mem::take(&mut self.round);
+        let is_overdue = self.retries_left.is_none()
+            && self.in_doubt.is_none()
+            && failing_for >= MISDIRECTED_LIMIT;
+        if !round.is_store_recovering && (remedy == Remedy::OtherAddress || is_overdue) {
             return None;
         }
-        let is_unlimited = self.candidates > 1 && self.transport.settings.retries.is_none();
-        let waits_for_deadline = is_unlimited && (is_recovering || self.in_doubt.is_some());
-        if !waits_for_deadline {
-            self.retries_left = self.retries_left.checked_sub(1)?;
+        if round.has_timed_out {
+            self.silence_limit = self.silence_limit.saturating_mul(2);
         }
-        let backoff = self.backoff.next_wait();
-        Some(match failed.retry_after {
-            Some(suggested) if !suggested.is_zero() => with_jitter(suggested),
-            _ => backoff,
-        })
+        let mut pause = pause_after_refusal(failing_for, code, failed.retry_after);
+        if let Some(left) = &mut self.retries_left {
+            *left = left.checked_sub(1)?;
+            let doubling = MAX_COUNTED_PAUSE.min(MIN_COUNTED_PAUSE + failing_for);
+            let suggested = failed.retry_after.filter(|time| !time.is_zero());
+            pause = with_jitter(suggested.unwrap_or(doubling));
+        }
+        let mut needed = pause;
+        // If the deadline cut off the next refusal, the outcome would be unknown.
+        if code.is_some() && self.in_doubt.is_none() {
+            needed = needed.saturating_add(self.attempted_at.elapsed());
+        }
+        (needed < self.time_left()).then_some(pause)
     }
 
     fn remedy(&self, failed: &AttemptError) -> Remedy {
         let has_waited = self.attempted_at.elapsed() >= NO_LEADER_RETRY_LIMIT;
+        let is_brief = self.retries_left.is_some() && self.candidates == 1;
         match (&failed.error.kind, failed.error.code()) {
             (ErrorKind::Tls | ErrorKind::Protocol, _) | (_, Some(Code::LogPoisoned)) => {
                 Remedy::OtherAddress
             }
-            (_, Some(Code::NoLeader)) if has_waited && self.candidates == 1 => Remedy::Nothing,
-            (_, Some(Code::DeadlineExceeded)) if self.candidates == 1 => Remedy::Nothing,
+            (_, Some(Code::NoLeader)) if has_waited && is_brief => Remedy::Nothing,
+            (_, Some(Code::DeadlineExceeded)) if is_brief => Remedy::Nothing,
             (ErrorKind::Unreachable, _) => Remedy::FailOver,
             _ if failed.is_outcome_unknown() => Remedy::FailOver,
             // A server error with a retry delay means that nothing was written. A proxy's error has no code and gives
@@ -275,14 +374,20 @@ impl Transport {
     pub(crate) async fn call(&self, call: ApiRequest) -> Result<ApiResponse> {
         let mut attempts = Attempts::new(self, call);
         loop {
+            attempts.wait_for_slot().await?;
             let plan = attempts.plan()?;
-            let outcome = timeout(attempts.time_left(), self.call_once(&attempts.call, plan)).await;
+            let outcome = timeout(
+                attempts.time_left(),
+                Box::pin(self.call_once(&attempts.call, plan)),
+            )
+            .await;
             match outcome.unwrap_or_else(|_| Err(attempts.deadline_error())) {
                 Ok(response) => {
                     // Only now is it certain that the key was the reason for the refusal.
                     if attempts.was_key_refused {
-                        self.key_support.record_refusal();
+                        self.shared.key_support.record_refusal();
                     }
+                    locked(&self.shared.budget).record_success();
                     return Ok(response);
                 }
                 Err(failed) => sleep(attempts.record_failure(failed)?).await,
@@ -296,10 +401,12 @@ impl Transport {
         plan: AttemptPlan,
     ) -> std::result::Result<ApiResponse, AttemptError> {
         let (parts, body) = self.send(call, plan).await?.into_parts();
-        let body = match plan.silence_limit {
-            Some(limit) => read_unless_silent(body, limit).await?,
-            None => read(body).await?,
+        let limit = if plan.may_be_repeated {
+            plan.silence_limit
+        } else {
+            Duration::MAX
         };
+        let body = body.read(limit).await?;
         Ok(ApiResponse {
             status: parts.status,
             headers: parts.headers,
@@ -308,11 +415,16 @@ impl Transport {
     }
 
     /// Opens a streaming response, with retries. Returns when the headers arrive.
-    pub(crate) async fn open_with_retries(&self, call: ApiRequest) -> Result<Incoming> {
+    pub(crate) async fn open_with_retries(&self, call: ApiRequest) -> Result<Body> {
         let mut attempts = Attempts::new(self, call);
         loop {
+            attempts.wait_for_slot().await?;
             let plan = attempts.plan()?;
-            let outcome = timeout(attempts.time_left(), self.send(&attempts.call, plan)).await;
+            let outcome = timeout(
+                attempts.time_left(),
+                Box::pin(self.send(&attempts.call, plan)),
+            )
+            .await;
             match outcome.unwrap_or_else(|_| Err(attempts.deadline_error())) {
                 Ok(response) => return Ok(response.into_body()),
                 Err(failed) => sleep(attempts.record_failure(failed)?).await,
@@ -320,25 +432,87 @@ impl Transport {
         }
     }
 
-    /// Opens a streaming response at one of the given addresses, without retries.
+    /// Opens a streaming response at one of the given addresses, without a slot or retries.
     pub(crate) async fn open(
         &self,
         call: &ApiRequest,
         address: usize,
-        silence_limit: Duration,
-    ) -> std::result::Result<Incoming, AttemptError> {
+        follows_silence: bool,
+    ) -> std::result::Result<http::Response<Body>, AttemptError> {
         let plan = AttemptPlan {
             address,
-            silence_limit: Some(silence_limit.min(self.settings.deadline)),
+            silence_limit: self.settings.silence_limit(),
+            follows_silence,
             may_be_repeated: true,
         };
-        Ok(self.send(call, plan).await?.into_body())
+        match timeout(self.settings.deadline, Box::pin(self.send(call, plan))).await {
+            Ok(response) => response,
+            Err(_) => Err(timeout_error(
+                self.shared.addresses.base(address),
+                self.settings.deadline,
+            )
+            .into()),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn refusal(code: Code) -> AttemptError {
+        AttemptError {
+            error: Error::api(firn_api::http::Problem::new(code, "refused")),
+            retry_after: Some(Duration::ZERO),
+        }
+    }
+
+    fn write_of(client: &crate::Client) -> Attempts<'_> {
+        Attempts::new(
+            client.transport(),
+            ApiRequest::write(http::Method::POST, "/v1/batch".into()),
+        )
+    }
+
+    #[test]
+    fn overload_uses_up_the_budget_and_a_failover_does_not() {
+        let client = crate::Client::connect("127.0.0.1:1").unwrap();
+        let retried = |code| {
+            (0..2_000)
+                .filter(|_| write_of(&client).record_failure(refusal(code)).is_ok())
+                .count()
+        };
+        assert!(retried(Code::Overloaded) < 1_500);
+        assert_eq!(retried(Code::NoLeader), 2_000);
+    }
+
+    #[test]
+    fn a_slow_refusal_is_not_repeated_into_the_deadline() {
+        let client = crate::Client::connect("127.0.0.1:1").unwrap();
+        let mut attempts = write_of(&client);
+        attempts.started_at -= Duration::from_secs(21);
+        attempts.attempted_at -= Duration::from_secs(10);
+        let error = attempts
+            .record_failure(refusal(Code::NoLeader))
+            .unwrap_err();
+        assert_eq!(error.code(), Some(Code::NoLeader));
+    }
+
+    #[test]
+    fn only_an_address_that_never_responded_is_given_up_early() {
+        let client = crate::Client::connect("127.0.0.1:1").unwrap();
+        for is_known in [false, true] {
+            client
+                .transport()
+                .shared
+                .has_had_response
+                .store(is_known, Ordering::Relaxed);
+            let mut attempts = write_of(&client);
+            attempts.first_failed_at = Some(Instant::now() - MISDIRECTED_LIMIT);
+            let refused = Error::new(ErrorKind::Unreachable, "refused");
+            assert_eq!(attempts.record_failure(refused.into()).is_ok(), is_known);
+        }
+    }
 
     #[test]
     fn no_write_is_repeated_after_the_machine_has_slept() {

@@ -1,0 +1,334 @@
+//! A local copy of a range, which a task keeps up to date.
+//!
+//! # Invariants
+//!
+//! 1. **Readers see all of a batch or none of it,** and a new read replaces all entries at once.
+//! 2. **Keys expire by the time that the watch reports,** so a copy that is cut off or behind loses none.
+
+mod copy;
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use firn_api::code::Code;
+use firn_api::http::DOCUMENT_TYPE;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::backoff::pause_after;
+use crate::client::{Client, Entry};
+use crate::error::{Error, ErrorKind, Result};
+use crate::mirror::copy::{LocalCopy, Update};
+use crate::scan::ScanOptions;
+use crate::stopwatch::Stopwatch;
+use crate::task::Task;
+use crate::watch::{Change, STRING_TYPE, Step, TypedEvent, Watch};
+
+/// A copy that may lack older writes than this is out of date.
+const MAX_AGE: Duration = Duration::from_secs(3);
+/// The store's time may be slower than this machine's by one part in so many.
+const DRIFT_DIVISOR: u32 = 16;
+
+/// The news that the copy has all writes up to some moment.
+#[derive(Clone, Copy, Debug)]
+struct Confirmation {
+    since: Stopwatch,
+    /// How long it had waited on its way.
+    delay: Duration,
+    /// The store's time, if the confirmation came from the current connection.
+    time_ms: Option<u64>,
+}
+
+impl Confirmation {
+    fn now() -> Self {
+        Self {
+            since: Stopwatch::start(),
+            delay: Duration::ZERO,
+            time_ms: None,
+        }
+    }
+
+    fn age(&self) -> Duration {
+        self.delay + self.since.elapsed()
+    }
+
+    /// The next one. It makes the copy younger only by as much as the store's time has advanced.
+    fn followed_by(&self, time_ms: u64) -> Self {
+        let mut next = Self::now();
+        next.time_ms = Some(time_ms);
+        if let Some(before_ms) = self.time_ms {
+            let advance = Duration::from_millis(time_ms.saturating_sub(before_ms));
+            next.delay = self.age().saturating_sub(advance + advance / DRIFT_DIVISOR);
+        }
+        next
+    }
+}
+
+#[derive(Debug)]
+struct State {
+    copy: LocalCopy,
+    /// Counts the changes of `copy`.
+    revision: u64,
+    confirmation: Confirmation,
+    /// Why the task has ended.
+    failure: Option<Error>,
+}
+
+impl State {
+    /// How much longer the copy is current without further news.
+    fn time_left(&self) -> Option<Duration> {
+        MAX_AGE
+            .checked_sub(self.confirmation.age())
+            .filter(|_| self.failure.is_none())
+    }
+}
+
+/// A local copy of the strings and documents of a range. Dropping it ends its watch.
+#[derive(Debug)]
+pub struct Mirror {
+    state: watch::Receiver<State>,
+    /// The revision, and whether it was current, when [`Mirror::changed`] last returned.
+    seen: (u64, bool),
+    _follower: Task,
+}
+
+impl Client {
+    /// Reads a range into memory, and keeps that copy up to date in the background. It drops expired keys, outlasts
+    /// outages, and reads the range again if it has missed too much.
+    ///
+    /// ```
+    /// # use firn_client::ScanOptions;
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let mut services = client.mirror(ScanOptions::prefix("service/")).await?;
+    /// client.put("service/mail", "10.0.0.7").await?;
+    /// while services.get("service/mail").is_none() {
+    ///     services.changed().await?;
+    /// }
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// The options have a limit. Otherwise fails like [`Client::read_range`].
+    pub async fn mirror(&self, options: ScanOptions) -> Result<Mirror> {
+        if options.limit.is_some() {
+            return Err(Error::new(
+                ErrorKind::Usage,
+                "a mirror has a whole range: leave the limit out",
+            ));
+        }
+        let (sender, state) = watch::channel(State {
+            copy: LocalCopy::default(),
+            revision: 0,
+            confirmation: Confirmation::now(),
+            failure: None,
+        });
+        let follower = Follower {
+            client: self.clone(),
+            options,
+            state: sender,
+            first_failed_at: None,
+        };
+        let watch = follower.read().await?;
+        let revision = state.borrow().revision;
+        let is_current = state.borrow().time_left().is_some();
+        Ok(Mirror {
+            state,
+            seen: (revision, is_current),
+            _follower: Task(tokio::spawn(follower.run(watch))),
+        })
+    }
+}
+
+impl Mirror {
+    /// Returns the entry of a key, without a request.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Entry> {
+        self.state.borrow().copy.entries.get(key.as_ref()).cloned()
+    }
+
+    /// Returns all keys with their entries, in ascending order.
+    pub fn entries(&self) -> Vec<(Bytes, Entry)> {
+        let state = self.state.borrow();
+        state
+            .copy
+            .entries
+            .iter()
+            .map(|(key, entry)| (key.clone(), entry.clone()))
+            .collect()
+    }
+
+    /// Returns whether the store has confirmed in the last 3 seconds that the copy lacks no write.
+    pub fn is_current(&self) -> bool {
+        self.state.borrow().time_left().is_some()
+    }
+
+    /// Waits until the entries or [`Mirror::is_current`] have changed since this last returned. Cancel safe.
+    ///
+    /// # Errors
+    /// The mirror has stopped for good, because its user may no longer read the range.
+    pub async fn changed(&mut self) -> Result<()> {
+        loop {
+            let (revision, time_left) = {
+                let state = self.state.borrow_and_update();
+                if let Some(error) = &state.failure {
+                    return Err(error.clone());
+                }
+                (state.revision, state.time_left())
+            };
+            let now = (revision, time_left.is_some());
+            if std::mem::replace(&mut self.seen, now) != now {
+                return Ok(());
+            }
+            if let Ok(Err(_)) =
+                timeout(time_left.unwrap_or(Duration::MAX), self.state.changed()).await
+            {
+                return Err(Error::new(
+                    ErrorKind::Usage,
+                    "the runtime of the mirror has stopped",
+                ));
+            }
+        }
+    }
+}
+
+/// The events of other types have no values.
+fn is_mirrored(kind: Option<&str>) -> bool {
+    matches!(kind, None | Some(STRING_TYPE | DOCUMENT_TYPE))
+}
+
+/// The task of a mirror.
+struct Follower {
+    client: Client,
+    options: ScanOptions,
+    state: watch::Sender<State>,
+    first_failed_at: Option<Instant>,
+}
+
+impl Follower {
+    async fn run(mut self, first: Watch) {
+        let Err(mut error) = self.follow(first).await;
+        while !matches!(
+            error.code(),
+            Some(Code::Unauthenticated | Code::PermissionDenied)
+        ) {
+            if error.code() == Some(Code::NamespaceNotFound) {
+                self.apply(vec![Update::RemoveAll]);
+            }
+            let failing_for = self
+                .first_failed_at
+                .get_or_insert_with(Instant::now)
+                .elapsed();
+            sleep(pause_after(failing_for)).await;
+            let Err(next) = self.start_over().await;
+            error = next;
+        }
+        self.state.send_modify(|state| state.failure = Some(error));
+    }
+
+    async fn start_over(&mut self) -> Result<Infallible> {
+        let watch = self.read().await?;
+        self.follow(watch).await
+    }
+
+    /// Replaces the copy, and returns the watch that continues it.
+    async fn read(&self) -> Result<Watch> {
+        let confirmation = Confirmation::now();
+        let snapshot = self
+            .client
+            .read_range_of_types(self.options.clone(), is_mirrored)
+            .await?;
+        let watch = self.client.watch_after(&snapshot).with_time();
+        let mut copy = LocalCopy::default();
+        for found in snapshot.entries {
+            let entry = Entry {
+                value: found.value,
+                version: found.version,
+                expires_at_ms: found.expires_at_ms,
+            };
+            copy.apply(Update::Key(found.key, Some(entry)));
+        }
+        let has_changed = self.state.borrow().copy != copy;
+        self.state.send_modify(|state| {
+            std::mem::swap(&mut state.copy, &mut copy);
+            state.revision += u64::from(has_changed);
+            state.confirmation = confirmation;
+        });
+        Ok(watch)
+    }
+
+    async fn follow(&mut self, mut watch: Watch) -> Result<Infallible> {
+        let mut batch = Vec::new();
+        loop {
+            let Step::Line(event, time_ms) = watch.step().await? else {
+                self.state
+                    .send_modify(|state| state.confirmation.time_ms = None);
+                continue;
+            };
+            if let Some(typed) = event {
+                let ends_batch = !typed.event.more;
+                batch.push(self.update_of(typed).await?);
+                if ends_batch {
+                    self.apply(std::mem::take(&mut batch));
+                }
+            }
+            if let Some(time_ms) = time_ms.filter(|_| batch.is_empty()) {
+                self.first_failed_at = None;
+                self.state.send_modify(|state| {
+                    state.revision += u64::from(state.copy.expire(time_ms));
+                    state.confirmation = state.confirmation.followed_by(time_ms);
+                });
+            }
+        }
+    }
+
+    fn apply(&self, batch: Vec<Update>) {
+        self.state.send_modify(|state| {
+            for update in batch {
+                state.revision += u64::from(state.copy.apply(update));
+            }
+        });
+    }
+
+    async fn update_of(&self, typed: TypedEvent) -> Result<Update> {
+        let version = typed.event.version;
+        Ok(match typed.event.change {
+            Change::Put { key, .. } if !is_mirrored(typed.data_type.as_deref()) => {
+                Update::Key(key, None)
+            }
+            Change::Put {
+                key,
+                value,
+                expires_at_ms,
+            } if typed.has_value || self.options.keys_only => Update::Key(
+                key,
+                Some(Entry {
+                    value,
+                    version,
+                    expires_at_ms,
+                }),
+            ),
+            // The server no longer has that version of a large value.
+            Change::Put { key, .. } => match self.client.get(&key).await {
+                Err(error) if error.code() == Some(Code::WrongType) => Update::Key(key, None),
+                found => Update::Key(key, found?),
+            },
+            Change::Delete { key } => Update::Key(key, None),
+            Change::DeleteRange { start, end } => Update::RemoveRange(start, end),
+            Change::DropNamespace => Update::RemoveAll,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_heartbeat_that_has_waited_in_the_socket_makes_no_copy_current() {
+        let mut first = Confirmation::now().followed_by(0);
+        first.since.pretend_to_sleep(Duration::from_secs(3_600));
+        let waited = first.followed_by(1_000);
+        assert!(waited.delay > MAX_AGE);
+        assert_eq!(waited.followed_by(3_600_000).delay, Duration::ZERO);
+    }
+}

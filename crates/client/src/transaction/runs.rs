@@ -1,0 +1,215 @@
+//! Commits a run of a transaction, or prepares the next one.
+//!
+//! | A run that loses | The next run |
+//! |---|---|
+//! | has no writes | reads one snapshot, and so cannot lose unless it writes |
+//! | has writes | has a ticket in the client's [queue](super::queue). A snapshot would only lengthen its race. |
+//!
+//! The pauses of a writer do not grow. Otherwise it would lose ever more often to other clients that have just begun.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use firn_api::code::Code;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::backoff::{random, up_to};
+use crate::client::Client;
+use crate::error::{Error, ErrorKind, Result};
+use crate::held_snapshot::HeldSnapshot;
+use crate::task::locked;
+use crate::transaction::queue::Ticket;
+use crate::transaction::{State, Transaction};
+
+const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+
+/// The runs of one transaction, for the asynchronous and the blocking client.
+pub(crate) struct Runs<'a> {
+    client: &'a Client,
+    /// That of the current run.
+    state: Arc<Mutex<State>>,
+    count: u32,
+    started_at: Instant,
+    run_started_at: Instant,
+    snapshot: Option<HeldSnapshot>,
+    has_asked_for_snapshot: bool,
+    /// Whether a node is of a release that cannot read named snapshots.
+    lacks_snapshots: bool,
+    ticket: Option<Ticket>,
+}
+
+impl<'a> Runs<'a> {
+    pub(crate) fn new(client: &'a Client) -> Result<Self> {
+        client.refuse_own_key()?;
+        let now = Instant::now();
+        Ok(Self {
+            client,
+            state: Arc::default(),
+            count: 0,
+            started_at: now,
+            run_started_at: now,
+            snapshot: None,
+            has_asked_for_snapshot: false,
+            lacks_snapshots: false,
+            ticket: None,
+        })
+    }
+
+    pub(crate) fn begin(&mut self) -> Transaction {
+        self.state = Arc::default();
+        self.count += 1;
+        self.run_started_at = Instant::now();
+        let mut client = self.client.clone();
+        client.at = self.snapshot.as_ref().and_then(|held| held.id.clone());
+        Transaction {
+            client,
+            state: Arc::clone(&self.state),
+        }
+    }
+
+    fn time_left(&self) -> Duration {
+        self.client
+            .transport
+            .settings
+            .deadline
+            .saturating_sub(self.started_at.elapsed())
+    }
+
+    /// Commits the run if its function has succeeded, and otherwise only validates its reads. Returns whether the
+    /// function's outcome stands. If not, the function must run again now.
+    pub(crate) async fn finish(&mut self, has_succeeded: bool) -> Result<bool> {
+        if has_succeeded && Arc::strong_count(&self.state) > 1 {
+            let detail = "the function has kept its transaction, whose later writes would be lost; nothing was \
+                          written. Finish all work with it before the function returns";
+            return Err(Error::new(ErrorKind::Usage, detail));
+        }
+        let mut state = std::mem::take(&mut *locked(&self.state));
+        let had_snapshot = self.snapshot.take().is_some();
+        if let Some(error) = state.snapshot_failure.take() {
+            self.lacks_snapshots = error.code() == Some(Code::UnknownParameter);
+            self.pause().await;
+            return self.prepare_reader(error).await.map(|()| false);
+        }
+        if !has_succeeded {
+            state.writes.clear();
+        }
+        if !state.writes.is_empty() {
+            return self.finish_writer(state).await;
+        }
+        // One read comes from one snapshot too.
+        if had_snapshot || state.reads.len() + state.ranges.len() <= 1 {
+            return Ok(true);
+        }
+        let Err(error) = self.commit(&mut state).await else {
+            return Ok(true);
+        };
+        match error.code() {
+            Some(Code::ConditionFailed) => {}
+            Some(Code::LimitExceeded | Code::BodyTooLarge) if !self.has_asked_for_snapshot => {}
+            _ => return Err(error),
+        }
+        self.prepare_reader(error).await.map(|()| false)
+    }
+
+    /// Tries to get a snapshot for the next run. The first try does not need time to be left.
+    async fn prepare_reader(&mut self, error: Error) -> Result<()> {
+        self.ticket = None;
+        let is_first_try = !std::mem::replace(&mut self.has_asked_for_snapshot, true);
+        if !self.lacks_snapshots && (is_first_try || !self.time_left().is_zero()) {
+            match HeldSnapshot::of_namespace(self.client).await {
+                Ok(snapshot) => {
+                    self.snapshot = Some(snapshot);
+                    return Ok(());
+                }
+                Err(refusal) => {
+                    let status = refusal.problem().map(|problem| problem.status);
+                    self.lacks_snapshots = status == Some(http::StatusCode::NOT_FOUND.as_u16());
+                }
+            }
+        }
+        if self.time_left().is_zero() {
+            return Err(error);
+        }
+        self.pause().await;
+        Ok(())
+    }
+
+    async fn finish_writer(&mut self, mut state: State) -> Result<bool> {
+        let queue = &self.client.queue;
+        let footprint = state.footprint(self.client.namespace_name());
+        let gives_way = self.ticket.is_none()
+            && !self.time_left().is_zero()
+            && queue.is_disturbed_by(&footprint);
+        if !gives_way {
+            match self.commit(&mut state).await {
+                Err(error)
+                    if error.code() == Some(Code::ConditionFailed)
+                        && !self.time_left().is_zero() => {}
+                outcome => return outcome.map(|()| true),
+            }
+        }
+        self.ticket = Some(queue.join(footprint));
+        if !gives_way {
+            self.pause().await;
+        }
+        if let Some(ticket) = &self.ticket {
+            // The function of an earlier ticket may be waiting for this transaction.
+            let _ = timeout(self.time_left() / 2, ticket.wait_for_turn()).await;
+        }
+        Ok(false)
+    }
+
+    /// Half of the time there is no pause, since the winner makes none either. The others break up a fixed rhythm.
+    async fn pause(&self) {
+        if random().is_multiple_of(2) {
+            sleep(up_to(self.run_started_at.elapsed().min(LONGEST_PAUSE))).await;
+        }
+    }
+
+    async fn commit(&self, state: &mut State) -> Result<()> {
+        let started_at = Instant::now();
+        loop {
+            let Err(error) = self.client.batch(state.to_batch()).await else {
+                return Ok(());
+            };
+            let conflict = error
+                .problem()
+                .filter(|_| error.code() == Some(Code::ConditionFailed));
+            let Some((problem, index)) = conflict.and_then(|it| Some((it, it.index? as usize)))
+            else {
+                return Err(error);
+            };
+            let has_time = started_at.elapsed() < self.client.transport.settings.deadline;
+            if has_time && self.follow_renewal(state, index).await? {
+                continue;
+            }
+            let mut problem = problem.clone();
+            problem.detail = format!(
+                "{} was changed by another writer, and the transaction's time is up after {} runs; nothing was \
+                 written. Try again, or make its function shorter",
+                state.describe_check(index),
+                self.count
+            );
+            return Err(Error::api(problem));
+        }
+    }
+
+    /// If a check has failed only because a lock was renewed, updates it, and returns `true`.
+    async fn follow_renewal(&self, state: &mut State, index: usize) -> Result<bool> {
+        let Some((key, Some(read))) = state
+            .reads
+            .iter_mut()
+            .nth(index)
+            .filter(|(key, _)| state.locks.contains(*key))
+        else {
+            return Ok(false);
+        };
+        match self.client.get(key).await? {
+            Some(current) if current.value == read.value && current.version != read.version => {
+                *read = current;
+                Ok(true)
+            }
+            _ => Ok(false),
+        }
+    }
+}
