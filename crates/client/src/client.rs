@@ -20,7 +20,7 @@ use crate::routes::{RouteKey, key_of_command};
 use crate::scan::{Scan, ScanOptions};
 use crate::tls::Pem;
 use crate::transaction::queue::Queue;
-use crate::transport::{ApiRequest, ApiResponse, Credentials, RetrySettings, Transport};
+use crate::transport::{ApiRequest, ApiResponse, Credentials, Priority, RetrySettings, Transport};
 use crate::watch::{Watch, WatchOptions};
 
 /// With the renewals of locks and the probes, a node then has at most 64.
@@ -321,7 +321,7 @@ impl Client {
                 retries: None,
                 repeat_writes: false,
                 idempotency_keys: true,
-                is_urgent: false,
+                priority: Priority::New,
             },
             pem: Pem::default(),
             credentials: None,
@@ -390,9 +390,18 @@ impl Client {
         Err(Error::new(ErrorKind::Usage, detail))
     }
 
-    /// Returns a client that tries each address once, for a request that its caller can do without.
+    /// Returns a client for the further requests of a range or a transaction.
+    pub(crate) fn following_up(&self) -> Self {
+        let mut client = self.clone();
+        let settings = &mut client.transport.settings;
+        settings.priority = settings.priority.max(Priority::FollowUp);
+        client
+    }
+
+    /// Returns a client that tries each address once, for a follow-up that its caller can do without.
     pub(crate) fn without_retries(&self) -> Self {
-        let mut client = self.deadline(self.transport.settings.deadline / 3);
+        let mut client = self.following_up();
+        client.transport.settings.deadline /= 3;
         client.transport.settings.retries = Some(0);
         client
     }
@@ -697,7 +706,11 @@ impl Client {
         call
     }
 
-    fn request_of(&self, batch: Batch, durability: Option<Durability>) -> Result<ApiRequest> {
+    pub(crate) fn request_of(
+        &self,
+        batch: Batch,
+        durability: Option<Durability>,
+    ) -> Result<ApiRequest> {
         let mut call = self.batch_request(batch.encode()?, durability);
         call.idempotent = batch.is_read_only();
         call.takes_idempotency_key = !call.idempotent;

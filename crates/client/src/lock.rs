@@ -20,6 +20,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::stopwatch::Stopwatch;
 use crate::task::Task;
 use crate::transaction::Transaction;
+use crate::transport::Priority;
 
 /// The waiting time from which the pauses between looks at a busy lock stop growing.
 const SLOWEST_POLLING_AFTER: Duration = Duration::from_millis(500);
@@ -311,7 +312,7 @@ impl Holder {
         let mut client = self
             .client
             .deadline(self.client.transport.settings.deadline.min(ttl / 2));
-        client.transport.settings.is_urgent = true;
+        client.transport.settings.priority = Priority::Urgent;
         self.extend(&client, ttl).await
     }
 }

@@ -426,6 +426,7 @@ impl Scan {
             }
         }
         let mut call = self.request(self.query(), limit, true);
+        call.opens_snapshot = self.cursor.is_none();
         if is_last {
             call.headers.push((PREFER, PREFER_LAST_PAGE.into()));
         }
@@ -438,6 +439,7 @@ impl Scan {
     async fn fetch(&mut self) -> Result<()> {
         self.requested_at = Instant::now();
         let page = self.next_page().await?;
+        self.client = self.client.following_up();
         if let Some(fingerprints) = &mut self.fingerprints {
             let missing = || Error::new(ErrorKind::Protocol, "the page has no fingerprint");
             fingerprints.push(page.fingerprint.ok_or_else(missing)?);

@@ -6,6 +6,7 @@ mod direct;
 mod pool;
 mod retry;
 mod silence;
+mod slots;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -18,7 +19,6 @@ use firn_api::text::base64_encode;
 use http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue, RETRY_AFTER, SERVER};
 use http::{Method, Response, StatusCode};
 use http_body_util::Full;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -32,9 +32,8 @@ use crate::transport::pool::Pool;
 use crate::transport::retry::KeySupport;
 pub(crate) use crate::transport::retry::RetrySettings;
 use crate::transport::silence::Prober;
-
-/// The renewals of locks that run at once, beside the other calls.
-const URGENT_SLOTS: usize = 2;
+pub(crate) use crate::transport::slots::Priority;
+use crate::transport::slots::Slots;
 
 /// The value of the `Authorization` header. Omitted from `Debug` output.
 #[derive(Clone)]
@@ -82,9 +81,7 @@ struct Shared {
     addresses: Addresses,
     authorization: Option<HeaderValue>,
     pool: Pool,
-    /// A call needs one of these, which bounds the connections.
-    slots: Semaphore,
-    urgent_slots: Semaphore,
+    slots: Slots,
     prober: Prober,
     budget: Mutex<Budget>,
     key_support: KeySupport,
@@ -108,6 +105,8 @@ pub(crate) struct ApiRequest {
     pub(crate) takes_idempotency_key: bool,
     /// The write goes without a key if the server finds its reply too large to store.
     pub(crate) may_have_large_reply: bool,
+    /// The request may be refused until other calls have freed their snapshots.
+    pub(crate) opens_snapshot: bool,
     /// Only the node that served the previous request can serve this one.
     pub(crate) stays_on_node: bool,
     /// In a sharded store, the owner of this key serves the request best.
@@ -126,6 +125,7 @@ impl ApiRequest {
             unconditional_write: false,
             takes_idempotency_key: false,
             may_have_large_reply: false,
+            opens_snapshot: false,
             stays_on_node: false,
             route: None,
         }
@@ -203,8 +203,7 @@ impl Transport {
             addresses,
             authorization: credentials.map(Credentials::header).transpose()?,
             pool: Pool::new(tls),
-            slots: Semaphore::new(connections.min(Semaphore::MAX_PERMITS)),
-            urgent_slots: Semaphore::new(URGENT_SLOTS),
+            slots: Slots::new(connections),
             prober: Prober::new(),
             budget: Mutex::new(Budget::new(Instant::now())),
             key_support: KeySupport::default(),

@@ -59,7 +59,11 @@ impl<'a> Runs<'a> {
         self.state = Arc::default();
         self.count += 1;
         self.run_started_at = Instant::now();
-        let mut client = self.client.clone();
+        let mut client = if self.count == 1 {
+            self.client.clone()
+        } else {
+            self.client.following_up()
+        };
         client.at = self.snapshot.as_ref().and_then(|held| held.id.clone());
         Transaction {
             client,
@@ -169,7 +173,7 @@ impl<'a> Runs<'a> {
     async fn commit(&self, state: &mut State) -> Result<()> {
         let started_at = Instant::now();
         loop {
-            let Err(error) = self.client.batch(state.to_batch()).await else {
+            let Err(error) = self.client.following_up().batch(state.to_batch()).await else {
                 return Ok(());
             };
             let conflict = error
@@ -204,7 +208,7 @@ impl<'a> Runs<'a> {
         else {
             return Ok(false);
         };
-        match self.client.get(key).await? {
+        match self.client.following_up().get(key).await? {
             Some(current) if current.value == read.value && current.version != read.version => {
                 *read = current;
                 Ok(true)

@@ -25,12 +25,14 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::stopwatch::Stopwatch;
 use crate::task::locked;
 use crate::transport::{
-    ApiRequest, ApiResponse, AttemptError, AttemptPlan, Body, Transport, timeout_error,
+    ApiRequest, ApiResponse, AttemptError, AttemptPlan, Body, Priority, Transport, timeout_error,
 };
 
 /// The bounds of the first silence limit. It doubles with each round that reaches it, in case no probe gets through.
 const MIN_SILENCE_LIMIT: Duration = Duration::from_millis(500);
 const MAX_SILENCE_LIMIT: Duration = Duration::from_secs(3);
+/// A call stops waiting for a slot when one part in so many of its deadline is left. Its outcome would be unknown.
+const LAST_START_DIVISOR: u32 = 20;
 /// How long a call tries addresses that seem to be wrong.
 const MISDIRECTED_LIMIT: Duration = Duration::from_secs(3);
 /// The bounds of the least pause between counted retries, which would otherwise be used up within an election.
@@ -53,8 +55,7 @@ pub(crate) struct RetrySettings {
     /// Repeat unconditional writes even without an idempotency key.
     pub(crate) repeat_writes: bool,
     pub(crate) idempotency_keys: bool,
-    /// Whether calls use the slots that are reserved for locks.
-    pub(crate) is_urgent: bool,
+    pub(crate) priority: Priority,
 }
 
 impl RetrySettings {
@@ -193,12 +194,10 @@ impl<'a> Attempts<'a> {
         let Transport {
             shared, settings, ..
         } = self.transport;
-        let slots = if settings.is_urgent {
-            &shared.urgent_slots
-        } else {
-            &shared.slots
-        };
-        let Ok(Ok(slot)) = timeout(self.time_left(), slots.acquire()).await else {
+        let limit = self
+            .time_left()
+            .saturating_sub(settings.deadline / LAST_START_DIVISOR);
+        let Ok(Some(slot)) = timeout(limit, shared.slots.take(settings.priority)).await else {
             let detail = "earlier calls have used all connections until the timeout, and nothing was sent; make fewer \
                           calls at once, or raise the deadline or Builder::connections";
             let unsent = || Error::new(ErrorKind::Unreachable, detail);
@@ -288,8 +287,10 @@ impl<'a> Attempts<'a> {
         else {
             return Err(error);
         };
-        // These may concern one shard or one key, and must not hold up the calls for others.
-        if !wait.is_zero() && matches!(code, Some(Code::NoLeader | Code::KeyLocked)) {
+        // These may concern one shard, one key or the snapshots, and must not hold up other calls.
+        let is_local =
+            self.call.opens_snapshot || matches!(code, Some(Code::NoLeader | Code::KeyLocked));
+        if is_local && !wait.is_zero() {
             self.slot = None;
         }
         self.last_error = Some(error);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use firn_client::{Batch, Client, ErrorKind};
+use firn_client::{Batch, Client, ErrorKind, ScanOptions};
 use firn_testkit::process::Cluster;
 use firn_testkit::wait::{TIMEOUT, eventually};
 use tokio::task::JoinSet;
@@ -102,4 +102,26 @@ async fn a_cancelled_call_frees_its_slot_and_its_connection() {
     proxy.script("");
     assert_eq!(client.get("a").await.unwrap().unwrap().value, "1");
     tokio::task::block_in_place(|| drop(setup));
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn more_ranges_than_a_node_has_snapshots_all_finish() {
+    let Setup { server, .. } = &Setup::with_keys("ab");
+    let client = Client::builder(&server.address)
+        .deadline(TIMEOUT * 2)
+        .build()
+        .unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut ranges = JoinSet::new();
+        for _ in 0..1_000 {
+            let client = client.clone();
+            let options = ScanOptions {
+                page: Some(1),
+                ..ScanOptions::default()
+            };
+            ranges.spawn(async move { client.read_range(options).await.unwrap().entries.len() });
+        }
+        assert_eq!(ranges.join_all().await, [2; 1_000]);
+    });
 }
