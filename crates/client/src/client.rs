@@ -264,7 +264,7 @@ impl Builder {
             namespace: "default".into(),
             administered_shard: None,
             at: None,
-            queue: Arc::default(),
+            queue: Some(Arc::default()),
         })
     }
 }
@@ -278,8 +278,8 @@ pub struct Client {
     pub(crate) administered_shard: Option<u16>,
     /// The snapshot from which a transaction reads.
     pub(crate) at: Option<String>,
-    /// The transactions that have lost a conflict.
-    pub(crate) queue: Arc<Queue>,
+    /// The transactions that have lost a conflict. `None` for those of a lock, which wait for no other.
+    pub(crate) queue: Option<Arc<Queue>>,
 }
 
 impl Client {

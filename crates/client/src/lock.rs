@@ -3,8 +3,8 @@
 //! A lock is a key whose value is a random ID of its holder. Its token is the version at which the key was created. The
 //! holder is recognized by the value, because a move between shards raises the version.
 //!
-//! The holder counts the TTL from before its request, and gives up the last tenth. So it learns of a loss before the key
-//! expires, also without a connection, and if the store's time runs a little fast.
+//! The holder counts the TTL from before its request, and gives up the last tenth. So it learns of a loss before the
+//! key expires, also without a connection, and if the store's time runs a little fast.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,7 +65,6 @@ pub struct Lock {
 /// What a lock shares with the task that renews it.
 #[derive(Debug)]
 struct Holder {
-    /// It has a queue of its own, so that a lock waits for no other transaction.
     client: Client,
     key: Vec<u8>,
     id: String,
@@ -167,8 +166,8 @@ impl Lock {
         self
     }
 
-    /// Returns whether the holder can still rely on the lock, without a request. That ends for good after nine tenths of
-    /// the TTL without an extension, when a request finds the lock gone, and with [`Lock::release`].
+    /// Returns whether the holder can still rely on the lock, without a request. That ends for good after nine tenths
+    /// of the TTL without an extension, when a request finds the lock gone, and with [`Lock::release`].
     pub fn is_held(&self) -> bool {
         !self.holder.lease.borrow().time_left().is_zero()
     }
@@ -220,7 +219,7 @@ impl Lock {
 impl Holder {
     fn new(client: &Client, key: Vec<u8>, id: String, lease: Lease) -> Self {
         let mut client = client.clone();
-        client.queue = Arc::default();
+        client.queue = None;
         Self {
             client,
             key,

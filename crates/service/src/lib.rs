@@ -21,8 +21,8 @@
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `data_time`,
 //! `temp_checkpoints`, `compactions`, `namespaces`, `reserved_bytes`, `range_scan`, `command::forward`,
-//! `command::publish`, `command::counts`, `command::coordinator`, `command::router`, `command::blocking`, `service`,
-//! `request`, `input_buffer`, `redis`, `shard`.
+//! `command::publish`, `command::counts`, `command::coordinator`, `command::router`, `command::blocking`,
+//! `precedence`, `service`, `request`, `input_buffer`, `redis`, `shard`.
 #![deny(missing_docs)]
 
 mod command;
@@ -30,6 +30,7 @@ mod compactions;
 pub mod data_time;
 pub mod input_buffer;
 mod namespaces;
+pub mod precedence;
 mod range_scan;
 pub mod redis;
 pub mod request;

@@ -1,7 +1,7 @@
 //! Orders the transactions of one client that conflict, so that a slow one is not overtaken for ever.
 //!
-//! A transaction that has lost takes a ticket for its next run. That run waits for the earlier tickets with which it
-//! clashes, and no later transaction writes what it reads. The queue only schedules: the server still checks each commit.
+//! A transaction that has lost takes a ticket for its next runs. They wait for the earlier tickets with which it
+//! clashes, and no later transaction writes what it reads. This only schedules: the server checks each commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -6,11 +6,13 @@
 //! | has writes | has a ticket in the client's [queue](super::queue). A snapshot would only lengthen its race. |
 //!
 //! The pauses of a writer do not grow. Otherwise it would lose ever more often to other clients that have just begun.
+//! Against those, a run with a ticket also asks the server to reserve what it has read, should it lose.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_api::http::BatchReply;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::{random, up_to};
@@ -22,6 +24,13 @@ use crate::transaction::queue::Ticket;
 use crate::transaction::{State, Transaction};
 
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+/// A ticket serves so many runs. One that loses to plain writes must not hold up the queue for ever.
+const RUNS_PER_TICKET: u32 = 4;
+/// A younger transaction reserves nothing, since that costs a message to each node.
+const MIN_RESERVING_AGE: Duration = Duration::from_millis(100);
+/// A reservation lasts for twice the time of the function, and this much for the commit.
+const RESERVED_FOR_COMMIT: Duration = Duration::from_millis(250);
+const KV_TRANSACTION: &str = "kv-transaction";
 
 /// The runs of one transaction, for the asynchronous and the blocking client.
 pub(crate) struct Runs<'a> {
@@ -36,6 +45,9 @@ pub(crate) struct Runs<'a> {
     /// Whether a node is of a release that cannot read named snapshots.
     lacks_snapshots: bool,
     ticket: Option<Ticket>,
+    /// The number of the last run that the ticket serves.
+    ticket_ends_with: u32,
+    id: u64,
 }
 
 impl<'a> Runs<'a> {
@@ -52,6 +64,8 @@ impl<'a> Runs<'a> {
             has_asked_for_snapshot: false,
             lacks_snapshots: false,
             ticket: None,
+            ticket_ends_with: 0,
+            id: random(),
         })
     }
 
@@ -139,11 +153,11 @@ impl<'a> Runs<'a> {
     }
 
     async fn finish_writer(&mut self, mut state: State) -> Result<bool> {
-        let queue = &self.client.queue;
+        let queue = self.client.queue.as_ref();
         let footprint = state.footprint(self.client.namespace_name());
         let gives_way = self.ticket.is_none()
             && !self.time_left().is_zero()
-            && queue.is_disturbed_by(&footprint);
+            && queue.is_some_and(|queue| queue.is_disturbed_by(&footprint));
         if !gives_way {
             match self.commit(&mut state).await {
                 Err(error)
@@ -152,7 +166,11 @@ impl<'a> Runs<'a> {
                 outcome => return outcome.map(|()| true),
             }
         }
-        self.ticket = Some(queue.join(footprint));
+        if self.keeps_ticket() {
+            return Ok(false);
+        }
+        self.ticket = queue.map(|queue| queue.join(footprint));
+        self.ticket_ends_with = self.count + RUNS_PER_TICKET;
         if !gives_way {
             self.pause().await;
         }
@@ -161,6 +179,34 @@ impl<'a> Runs<'a> {
             let _ = timeout(self.time_left() / 2, ticket.wait_for_turn()).await;
         }
         Ok(false)
+    }
+
+    /// Whether the next run would follow at once. Only then is a reservation of use.
+    fn keeps_ticket(&self) -> bool {
+        self.ticket.is_some() && self.count < self.ticket_ends_with
+    }
+
+    async fn send(&self, state: &State, function_time: Duration) -> Result<()> {
+        let mut call = self.client.request_of(state.to_batch(), None)?;
+        if self.client.queue.is_some() && !state.writes.is_empty() {
+            let age = self.started_at.elapsed();
+            let mut reserve = Duration::ZERO;
+            if self.keeps_ticket() && age >= MIN_RESERVING_AGE {
+                reserve = function_time * 2 + RESERVED_FOR_COMMIT;
+            }
+            let header = format!(
+                "{:016x},{},{}",
+                self.id,
+                age.as_millis(),
+                reserve.as_millis()
+            );
+            call.headers.push((KV_TRANSACTION, header));
+        }
+        self.client
+            .following_up()
+            .json::<BatchReply>(call)
+            .await
+            .map(drop)
     }
 
     /// Half of the time there is no pause, since the winner makes none either. The others break up a fixed rhythm.
@@ -173,7 +219,7 @@ impl<'a> Runs<'a> {
     async fn commit(&self, state: &mut State) -> Result<()> {
         let started_at = Instant::now();
         loop {
-            let Err(error) = self.client.following_up().batch(state.to_batch()).await else {
+            let Err(error) = self.send(state, started_at - self.run_started_at).await else {
                 return Ok(());
             };
             let conflict = error

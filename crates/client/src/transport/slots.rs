@@ -9,7 +9,7 @@ const URGENT_SLOTS: usize = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
     New,
-    /// It continues a range or a transaction. Behind a burst, those would all be open at once, and use up the snapshots.
+    /// It continues a range or a transaction. Behind a burst, those would all stay open, and use up the snapshots.
     FollowUp,
     /// It renews a lock.
     Urgent,

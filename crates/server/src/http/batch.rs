@@ -13,6 +13,7 @@ use http::{HeaderValue, StatusCode};
 use crate::http::batch_body::BatchBody;
 use crate::http::body::Upload;
 use crate::http::query::Params;
+use crate::http::transaction::contender_of;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
 use crate::http::{Reply, RequestHandler, json_bytes, written};
 
@@ -29,11 +30,20 @@ pub(crate) async fn batch(
     let key = idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?;
     let translate = |core: &Core, body: BatchBody| body.into_ops(core);
     let (ops, _reservation) = frontend.json_body(body, translate).await?;
+    let precedence = frontend.core.precedence();
+    let commit = match contender_of(&parts.headers) {
+        Some(contender) => Some(precedence.admit(contender, ns, &ops).await),
+        None => None,
+    };
     let namespace = ns.to_owned();
     let done = frontend
         .service
         .apply(KvBatch { namespace, ops }, durability, key)
-        .await?;
+        .await;
+    if let Some(commit) = commit {
+        precedence.settle(commit, done.as_ref().err());
+    }
+    let done = done?;
     let last = done.versions.iter().flatten().max().copied();
     let durability = done.durability;
     let bytes = done

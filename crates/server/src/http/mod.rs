@@ -31,6 +31,7 @@ pub(crate) mod request;
 pub(crate) mod route;
 mod routing;
 mod shards;
+mod transaction;
 mod users;
 mod watch;
 pub(crate) mod write_headers;

@@ -331,7 +331,7 @@ impl<S: Sink> Feed<S> {
         self.progress
     }
 
-    /// Makes the next [`Feed::fill`] that catches up deliver all writes that are acknowledged by now. Returns `false` if
+    /// Makes the next [`Feed::fill`] that catches up deliver all writes acknowledged by now. Returns `false` if
     /// the cluster does not answer.
     async fn aim_at_present(&mut self) -> bool {
         let barrier = Box::pin(self.core.store().metadata_barrier());

@@ -1,7 +1,7 @@
 //! Schedules the reports of the store's time in a watch.
 //!
-//! The time is read first. The watch then catches up with all acknowledged writes, and only then reports it. So a client
-//! that drops expired keys by this time has seen every renewal before it, however far the watch was behind.
+//! The time is read first. The watch then catches up with all acknowledged writes, and only then reports it. So a
+//! client that drops expired keys by this time has seen every renewal before it, however far the watch was behind.
 
 use std::time::Duration;
 

@@ -36,6 +36,7 @@ use crate::command::router::remote::CommandCall;
 use crate::command::router::scripts::ScriptsCall;
 use crate::compactions::Compactions;
 use crate::namespaces::Namespaces;
+use crate::precedence::{Precedence, ReserveCall};
 use crate::range_scan::RangeReader;
 use crate::range_scan::snapshots::SnapshotCall;
 use crate::service::members::MembersCall;
@@ -67,6 +68,7 @@ pub(crate) struct Inner {
     pub(crate) coordinator: Arc<Coordinator>,
     pub(crate) command_router: Arc<CommandRouter>,
     pub(crate) waiters: Arc<Waiters>,
+    precedence: Arc<Precedence>,
     /// `None` if there is no rate limit.
     rate: Option<RateLimit>,
     /// The server reports that it is not ready, so that traffic moves elsewhere, but still serves requests.
@@ -86,6 +88,7 @@ impl Inner {
         rpc.register::<MembersCall>(self);
         rpc.register::<SnapshotCall>(&self.range_reader.snapshots);
         rpc.register::<PublishCall>(&self.publisher);
+        rpc.register::<ReserveCall>(&self.precedence);
         rpc.register::<CountCall>(&self.key_counter);
         rpc.register::<KeyspaceCall>(&self.key_counter);
         rpc.register::<BeginWatchCall>(&self.coordinator);
@@ -158,6 +161,7 @@ impl Core {
             redis.set_namespace_creator(Arc::<Namespaces>::downgrade(&namespaces));
         }
         let inner = Inner {
+            precedence: Precedence::new(&shards, &publisher),
             rate: RateLimit::new(store.limits(), store.shared_clock()),
             store,
             redis,
@@ -181,6 +185,11 @@ impl Core {
         let inner = Arc::new(inner);
         inner.register_calls();
         Self { inner }
+    }
+
+    /// Orders the transactions of clients that conflict.
+    pub fn precedence(&self) -> &Precedence {
+        &self.inner.precedence
     }
 
     /// This server's own data, with its limits, clocks and users.

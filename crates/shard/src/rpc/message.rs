@@ -101,6 +101,9 @@ pub mod kind {
     /// Uses a snapshot that the receiver holds for a client.
     pub const SNAPSHOT: u8 = 173;
 
+    /// Reserves keys for a client's transaction.
+    pub const RESERVE: u8 = 180;
+
     // The balancer: 140 to 149.
     pub(crate) const SURVEY: u8 = 140;
     pub(crate) const BALANCER: u8 = 141;

@@ -188,7 +188,12 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/batch",
         summary: "Read and write several keys atomically, with optional conditions.",
-        parameters: &["durability", "Idempotency-Key", "idempotency_key"],
+        parameters: &[
+            "durability",
+            "Idempotency-Key",
+            "idempotency_key",
+            "KV-Transaction",
+        ],
         body: Some("Batch"),
         replies: &[
             (200, "The whole batch was applied.", "BatchReply"),

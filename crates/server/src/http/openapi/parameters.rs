@@ -157,6 +157,12 @@ pub const PARAMETERS: &[Parameter] = &[
         "[Hints](#hints), separated by commas.",
     ),
     parameter(
+        "KV-Transaction",
+        "header",
+        "string",
+        "`ID,AGE_MS,RESERVE_MS` of the [transaction](batches.md#precedence) that the batch commits.",
+    ),
+    parameter(
         "KV-Probe",
         "header",
         "string",

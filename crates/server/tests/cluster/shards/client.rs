@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use firn_client::{Batch, Client, ScanOptions};
 use firn_testkit::certificates::{authority, issue};
 use firn_testkit::server::{ADMIN, At, Running, Store, basic};
-use firn_testkit::wait::eventually;
+use firn_testkit::wait::{TIMEOUT, eventually};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -261,4 +262,44 @@ async fn an_owner_is_used_only_with_a_valid_certificate() {
     })
     .await;
     assert!(forwarded_for("z").await >= REQUESTS);
+}
+
+/// A slow transaction competes with the loops of two other clients, which use another node.
+async fn check_that_no_writer_starves(store: &Store, slow_at: At, fast_at: At) {
+    let connect = |at| {
+        Client::builder(&address(store, at))
+            .direct_routing(false)
+            .deadline(TIMEOUT)
+            .build()
+            .unwrap()
+    };
+    let write = async |client: &Client, time| {
+        let run = |tx: firn_client::Transaction| async move {
+            tx.get("a").await?;
+            tx.range(ScanOptions::prefix("z")).await?;
+            tokio::time::sleep(time).await;
+            tx.put("z1", "");
+            Ok::<_, firn_client::Error>(())
+        };
+        Box::pin(client.transact(run)).await.unwrap();
+    };
+    let hurry = async |client: Client| {
+        loop {
+            write(&client, Duration::ZERO).await;
+        }
+    };
+    let slow = connect(slow_at);
+    tokio::select! {
+        () = write(&slow, Duration::from_millis(500)) => {}
+        () = hurry(connect(fast_at)) => {}
+        () = hurry(connect(fast_at)) => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn the_clients_of_other_nodes_starve_no_writer() {
+    let store = Store::three_nodes().await;
+    check_that_no_writer_starves(&store, store.follower(0).await, store.leader(0).await).await;
+    check_that_no_writer_starves(&Store::split_at_m([1, 1]).await, FIRST, SECOND).await;
 }

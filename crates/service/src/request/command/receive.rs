@@ -9,21 +9,17 @@ use firn_redis::context::wait::Unblock;
 use firn_redis::execute::local::Origin;
 use firn_redis::pubsub::message::{RELAYED, UPGRADE_FOR_SHARDS};
 use firn_redis::request::{AttemptResult, CommandResponse};
-use firn_redis::wire::{
-    Header, {self},
-};
-use firn_replica::Write;
-use firn_replica::planted::{
-    Bug, {self},
-};
-use firn_replica::tasks;
+use firn_redis::wire::{self, Header};
+use firn_replica::planted::{self, Bug};
 use firn_replica::transport::BoxFuture;
+use firn_replica::{Write, tasks};
 use firn_store::access::Caller;
 use firn_store::dedup::RequestId;
 use firn_store::error::{Error, RETRY_SOON_MS};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
+use crate::precedence::RESERVE_CALL;
 use crate::range_scan::snapshots::SNAPSHOT_CALL;
 use crate::service::{AdminHandler, Core};
 
@@ -128,6 +124,10 @@ impl Core {
         let subscribers = self.redis().subscribers.get();
         if let Some(published) = wire::decode_published(message) {
             subscribers.inspect(|subscribers| subscribers.deliver(published));
+            return Vec::new();
+        }
+        if let [RESERVE_CALL, call @ ..] = message {
+            self.precedence().receive(call);
             return Vec::new();
         }
         if let [SNAPSHOT_CALL, call @ ..] = message {
