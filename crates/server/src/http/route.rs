@@ -258,9 +258,8 @@ impl<'a> Target<'a> {
                 Requirement::Authenticated
             }
             Self::Key { .. } if writes => Requirement::Keys(WRITE),
-            Self::Key { .. } | Self::Mget { .. } | Self::Snapshots { .. } => {
-                Requirement::Keys(READ)
-            }
+            Self::Key { .. } | Self::Mget { .. } => Requirement::Keys(READ),
+            Self::Snapshots { .. } => Requirement::AnyReadableKey,
             Self::Range { .. } if writes => Requirement::Range(Right::Write),
             Self::Range { .. } | Self::Watch { .. } => Requirement::Range(Right::Read),
             Self::Batch { .. } => Requirement::Keys(WRITE),

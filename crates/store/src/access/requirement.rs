@@ -30,6 +30,8 @@ pub enum Requirement {
     Pair(&'static [Right], &'static [Right]),
     /// This permission on all keys in the request's range.
     Range(Right),
+    /// `read` on at least one key of the namespace.
+    AnyReadableKey,
     /// Access to the channels of the request.
     Channels,
     /// `admin` on the namespace of the request.
@@ -78,6 +80,7 @@ impl fmt::Display for Requirement {
                 write!(f, "{first} on the first key, {second} on the others")
             }
             Self::Range(right) => write!(f, "`{right}` on the range"),
+            Self::AnyReadableKey => f.write_str("`read` on any key of the namespace"),
             Self::Channels => f.write_str("the channels"),
             Self::Namespace => f.write_str("`admin` on the namespace"),
             Self::Admin => f.write_str("`admin` everywhere"),

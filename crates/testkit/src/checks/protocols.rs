@@ -31,6 +31,8 @@ pub struct User {
     token: String,
     rights: Vec<Right>,
     has_channels: bool,
+    /// Whether it may read some keys of the namespaces that the requests use.
+    reads_a_part: bool,
 }
 
 impl User {
@@ -53,6 +55,9 @@ impl User {
             token: created.json()["token"].as_str().unwrap().to_owned(),
             rights: rights.filter(|r| grants.contains(&r.name())).collect(),
             has_channels: !channels.is_empty(),
+            reads_a_part: grants
+                .iter()
+                .any(|grant| grant.starts_with("read:default/")),
         }
     }
 
@@ -96,6 +101,7 @@ impl User {
             Requirement::KeysReadIfRequested => has(&[Right::Write]),
             Requirement::Pair(first, second) => has(first) && has(second),
             Requirement::Range(right) => has(&[right]),
+            Requirement::AnyReadableKey => self.reads_a_part || has(&[Right::Read]),
             // A user with all permissions may use every channel.
             Requirement::Channels => self.has_channels || has(&Right::ALL),
             Requirement::Namespace
