@@ -38,6 +38,18 @@ fn use_everything(db: &Client, name: &str) {
         Ok::<_, Error>(first == tx.get("b")?.unwrap().value)
     };
     assert!(db.transact(report).unwrap());
+    // A writer that keeps losing makes a new node send reservations to the old ones.
+    let mut disturbances = 0..3;
+    let copy = |tx: &Transaction| {
+        tx.put("b", tx.get("a")?.unwrap().value);
+        if disturbances.next().is_some() {
+            std::thread::sleep(Duration::from_millis(100));
+            db.put("a", "last")?;
+        }
+        Ok::<_, Error>(())
+    };
+    db.transact(copy).unwrap();
+    assert_eq!(db.get("b").unwrap().unwrap().value, "last");
     let mirror = db.mirror(ScanOptions::default()).unwrap();
     assert!(mirror.get("c").is_some());
     db.batch(Batch::new().expire("c", Duration::from_secs(4)))

@@ -8,7 +8,7 @@
 //!    nothing about the earlier one.
 //! 3. The key is a query parameter, because a server that knows no keys refuses that, but would ignore the header.
 //! 4. A key that the caller has chosen is never left out.
-//! 5. A call has a slot during each attempt. It keeps it in between, so that an outage meets only so many calls.
+//! 5. A call has a slot during each attempt. It mostly keeps it in between, so that few calls meet an outage.
 
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
@@ -197,7 +197,12 @@ impl<'a> Attempts<'a> {
         let limit = self
             .time_left()
             .saturating_sub(settings.deadline / LAST_START_DIVISOR);
-        let Ok(Some(slot)) = timeout(limit, shared.slots.take(settings.priority)).await else {
+        let mut priority = settings.priority;
+        if self.in_doubt.is_some() {
+            // Behind a burst, it could become too old to be repeated.
+            priority = priority.max(Priority::FollowUp);
+        }
+        let Ok(Some(slot)) = timeout(limit, shared.slots.take(priority)).await else {
             let detail = "earlier calls have used all connections until the timeout, and nothing was sent; make fewer \
                           calls at once, or raise the deadline or Builder::connections";
             let unsent = || Error::new(ErrorKind::Unreachable, detail);
@@ -207,6 +212,8 @@ impl<'a> Attempts<'a> {
         if self.first_failed_at.is_none() {
             // Other calls may have failed over meanwhile.
             self.address = self.transport.current_address();
+        }
+        if self.in_doubt.is_none() {
             self.key_age = Stopwatch::start();
         }
         Ok(())
@@ -485,6 +492,29 @@ mod tests {
         };
         assert!(retried(Code::Overloaded) < 1_500);
         assert_eq!(retried(Code::NoLeader), 2_000);
+    }
+
+    #[tokio::test]
+    async fn a_write_in_doubt_passes_the_calls_that_have_not_begun() {
+        let client = crate::Client::builder("127.0.0.1:1")
+            .connections(1)
+            .build()
+            .unwrap();
+        let order = Mutex::new(String::new());
+        let run = async |name, is_in_doubt: bool| {
+            let mut attempts = write_of(&client);
+            attempts.in_doubt = is_in_doubt.then(|| Error::new(ErrorKind::Unknown, "lost"));
+            attempts.wait_for_slot().await.unwrap();
+            locked(&order).push(name);
+            tokio::task::yield_now().await;
+        };
+        tokio::join!(
+            run('a', false),
+            run('b', false),
+            run('c', false),
+            run('!', true)
+        );
+        assert_eq!(*locked(&order), "ab!c");
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use firn_client::{Batch, Client, ErrorKind, ScanOptions};
 use firn_testkit::process::Cluster;
+use firn_testkit::size::sized;
 use firn_testkit::wait::{TIMEOUT, eventually};
 use tokio::task::JoinSet;
 
@@ -34,6 +35,7 @@ fn connections_to(address: &str) -> usize {
 #[ignore = "slow: cargo xtask test"]
 fn ten_thousand_calls_share_64_connections_through_a_failover() {
     const CALLS: usize = 10_000;
+    let calls_per_write: usize = sized(10, 1);
     let mut cluster = Cluster::on_loopback();
     cluster.start_all();
     cluster.wait_until_all_ready();
@@ -45,9 +47,15 @@ fn ten_thousand_calls_share_64_connections_through_a_failover() {
         .deadline(TIMEOUT * 10);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut calls = JoinSet::new();
-        for _ in 0..CALLS {
+        for number in 0..CALLS {
             let client = client.clone();
-            calls.spawn(async move { client.batch(Batch::new().increment("n", 1)).await });
+            calls.spawn(async move {
+                if number.is_multiple_of(calls_per_write) {
+                    client.batch(Batch::new().increment("n", 1)).await.map(drop)
+                } else {
+                    client.get("n").await.map(drop)
+                }
+            });
         }
         let mut most = 0;
         while let Some(outcome) = calls.join_next().await {
@@ -65,7 +73,7 @@ fn ten_thousand_calls_share_64_connections_through_a_failover() {
         assert!((2..=64).contains(&most), "{most} connections");
         assert_eq!(
             client.get("n").await.unwrap().unwrap().value,
-            CALLS.to_string()
+            (CALLS / calls_per_write).to_string()
         );
     });
 }
