@@ -20,6 +20,7 @@ use firn_store::error::{Error, RETRY_SOON_MS};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
+use crate::precedence::RESERVE_CALL;
 use crate::range_scan::snapshots::SNAPSHOT_CALL;
 use crate::service::{AdminHandler, Core};
 
@@ -124,6 +125,10 @@ impl Core {
         let subscribers = self.redis().subscribers.get();
         if let Some(published) = wire::decode_published(message) {
             subscribers.inspect(|subscribers| subscribers.deliver(published));
+            return Vec::new();
+        }
+        if let [RESERVE_CALL, call @ ..] = message {
+            self.precedence().receive(call);
             return Vec::new();
         }
         if let [SNAPSHOT_CALL, call @ ..] = message {
