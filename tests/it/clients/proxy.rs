@@ -3,17 +3,20 @@
 //! | Step | Effect |
 //! |---|---|
 //! | `pass` | Forwards the request and its response, as for all requests after the script. |
+//! | `delay MS` | The same, after so many milliseconds. |
 //! | `close` | Closes the connection, and forwards nothing. |
 //! | `refuse CODE` | Responds with that error, and forwards nothing. |
 //! | `lose` | Forwards the request, and closes the connection in place of the response. |
 //! | `cut TEXT`, `stall TEXT` | Forwards the response up to `TEXT`. Then closes the connection, or falls silent. |
 //!
+//! A probe of `/livez` always passes, and is not recorded.
 //! Programs in other languages call [`Proxy::script`] with `POST /script`.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::http::Problem;
@@ -50,22 +53,28 @@ impl Proxy {
         std::mem::take(&mut self.request_lines.lock().unwrap())
     }
 
+    fn step_for(&self, request_line: &str) -> Option<String> {
+        if request_line.starts_with("GET /livez ") {
+            return None;
+        }
+        self.request_lines.lock().unwrap().push(request_line.into());
+        self.steps.lock().unwrap().pop_front()
+    }
+
     fn serve(&self, mut client: &TcpStream) -> io::Result<()> {
         let (head, body) = read_request(client)?;
         if head[0].starts_with("POST /script ") {
             let requests = self.script(&String::from_utf8_lossy(&body));
             return respond(client, 200, &requests.join("\n"));
         }
-        self.request_lines.lock().unwrap().push(head[0].clone());
-        let step = self
-            .steps
-            .lock()
-            .unwrap()
-            .pop_front()
-            .unwrap_or("pass".into());
+        let step = self.step_for(&head[0]).unwrap_or("pass".into());
         let (verb, argument) = step.split_once(' ').unwrap_or((&step, ""));
         let stop_at = match verb {
             "pass" => None,
+            "delay" => {
+                std::thread::sleep(Duration::from_millis(argument.parse().unwrap()));
+                None
+            }
             "close" => return Ok(()),
             "refuse" => return refuse(client, Code::from_name(argument).unwrap()),
             "lose" => Some("HTTP"),
