@@ -4,10 +4,11 @@ All logic is written once, as coroutines. `AsyncClient` awaits them, and `Client
 """
 
 from ._batch import Batch, BatchResults
-from ._blocking import Client, Lock, Transaction, Watch
+from ._blocking import Client, Lock, Mirror, Transaction, Watch
 from ._client import AsyncClient
 from ._errors import ConditionFailed, FirnError, OutcomeUnknown
 from ._lock import AsyncLock
+from ._mirror import AsyncMirror
 from ._range import Snapshot
 from ._transaction import AsyncTransaction
 from ._values import Entry, Json
@@ -16,6 +17,7 @@ from ._watch import AsyncWatch, Event
 __all__ = [
     "AsyncClient",
     "AsyncLock",
+    "AsyncMirror",
     "AsyncTransaction",
     "AsyncWatch",
     "Batch",
@@ -27,6 +29,7 @@ __all__ = [
     "FirnError",
     "Json",
     "Lock",
+    "Mirror",
     "OutcomeUnknown",
     "Snapshot",
     "Transaction",

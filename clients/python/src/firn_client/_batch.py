@@ -5,8 +5,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, Self, TypedDict, Unpack
 
-from ._range import Bounds, Snapshot
-from ._values import Entry, Json, Key, Value, check_options, to_base64
+from ._bounds import Bounds
+from ._errors import ConditionFailed
+from ._http import post
+from ._range import Snapshot
+from ._transport import Transport
+from ._values import Entry, Json, Key, Value, check_options, read_entry, read_member, to_base64, to_bytes
 
 _READS = {"get", "check", "check_range"}
 
@@ -32,13 +36,14 @@ class Batch:
 
     def __init__(self) -> None:
         self._ops: list[dict[str, object]] = []
+        self._checked_ranges: dict[int, Bounds] = {}
 
     def put(self, key: Key, value: Value, *, ttl: float | None = None, **condition: Unpack[Condition]) -> Self:
         members = _member("value", value)
         if isinstance(value, Json):
             members["type"] = "json"
         if ttl is not None:
-            members["ttl"] = _duration(ttl)
+            members["ttl"] = duration(ttl)
         return self._add("put", key, condition, **members)
 
     def delete(self, key: Key, **condition: Unpack[Condition]) -> Self:
@@ -54,7 +59,7 @@ class Batch:
 
     def expire(self, key: Key, ttl: float, **condition: Unpack[Condition]) -> Self:
         """Sets the TTL of a key, which must exist."""
-        return self._add("expire", key, condition, ttl=_duration(ttl))
+        return self._add("expire", key, condition, ttl=duration(ttl))
 
     def persist(self, key: Key, **condition: Unpack[Condition]) -> Self:
         """Removes the TTL of a key, which must exist."""
@@ -66,6 +71,7 @@ class Batch:
     def check_range(self, snapshot: Snapshot) -> Self:
         """Requires that the range still has the keys and versions of the snapshot."""
         for fingerprint in snapshot.fingerprints:
+            self._checked_ranges[len(self._ops)] = snapshot._options
             self._ops.append({"op": "check_range", "fingerprint": fingerprint})
         return self
 
@@ -96,8 +102,32 @@ class Batch:
         self._ops.append({"op": op, **_member("key", key), **members, **condition})
         return self
 
-    def _is_read_only(self) -> bool:
-        return all(op["op"] in _READS for op in self._ops)
+    async def _send(
+        self, transport: Transport, path: str, own_key: str | None = None, is_urgent: bool = False, claim: str = ""
+    ) -> BatchResults:
+        if not self._ops:
+            return BatchResults([], [])
+        request = post(f"{path}/batch", {"ops": self._ops}, is_urgent)
+        if claim:
+            request.headers["KV-Transaction"] = claim
+        try:
+            if all(op["op"] in _READS for op in self._ops):
+                reply = await transport.read(request)
+            else:
+                reply = await transport.write(request, own_key)
+        except ConditionFailed as error:
+            self._name_key(error)
+            raise
+        results = reply.get("results", [None] * len(reply["versions"]))
+        return BatchResults(reply["versions"], [entry and read_entry(entry) for entry in results])
+
+    def _name_key(self, error: ConditionFailed) -> None:
+        index = error.problem.get("index", 0 if len(self._ops) == 1 else -1)
+        if index in self._checked_ranges:
+            bounds = self._checked_ranges[index]
+            error._name(to_bytes(bounds.get("prefix") or bounds.get("start", b"")), "the range at")
+        elif 0 <= index < len(self._ops):
+            error._name(read_member(self._ops[index], "key") or b"")
 
 
 def _member(name: str, value: Value) -> dict[str, object]:
@@ -106,5 +136,5 @@ def _member(name: str, value: Value) -> dict[str, object]:
     return {name: value} if isinstance(value, str) else {f"{name}_b64": to_base64(value)}
 
 
-def _duration(seconds: float) -> str:
+def duration(seconds: float) -> str:
     return f"{math.ceil(seconds * 1000)}ms"

@@ -4,14 +4,16 @@ import copy
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Generator, Sequence
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, cast
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
+from ._bounds import Bounds
 from ._client import AsyncClient
-from ._io import BlockingIo
+from ._io import BlockingIo, run_blocking
 from ._lock import AsyncLock
-from ._range import Pages, RangeOptions, Snapshot
+from ._mirror import AsyncMirror
+from ._range import Pages, RangeOptions, Reading, Snapshot
+from ._settings import Settings
 from ._transaction import AsyncTransaction
-from ._transport import Settings
 from ._values import Entry, Key, Value
 from ._watch import AsyncWatch, Event, WatchOptions
 
@@ -19,20 +21,12 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _run(coroutine: Coroutine[Any, Any, T]) -> T:
-    try:
-        coroutine.send(None)
-    except StopIteration as finished:
-        return cast(T, finished.value)
-    raise RuntimeError("a blocking call was suspended")
-
-
 def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
     """Makes a method of `self._inner` a blocking one, with the same signature and documentation."""
 
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return _run(method(self._inner, *args, **kwargs))
+        return run_blocking(method(self._inner, *args, **kwargs))
 
     return call
 
@@ -64,12 +58,17 @@ class Lock:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        _run(self._inner.__aexit__(kind, error, traceback))
+        run_blocking(self._inner.__aexit__(kind, error, traceback))
 
     def check(self, transaction: Transaction) -> None:
         """Lets a transaction commit only while this lock is held."""
-        _run(self._inner.check(transaction._inner))
+        run_blocking(self._inner.check(transaction._inner))
 
+    @property
+    def is_held(self) -> bool:
+        return self._inner.is_held
+
+    wait_lost = _blocking(AsyncLock.wait_lost)
     extend = _blocking(AsyncLock.extend)
     release = _blocking(AsyncLock.release)
 
@@ -85,7 +84,7 @@ class Watch:
 
     def __next__(self) -> Event:
         try:
-            return _run(self._inner.__anext__())
+            return run_blocking(self._inner.__anext__())
         except StopAsyncIteration:
             raise StopIteration from None
 
@@ -104,6 +103,32 @@ class Watch:
         return self._inner.unreachable_shards
 
     close = _blocking(AsyncWatch.close)
+
+
+class Mirror:
+    """A local copy of a range, which a thread keeps up to date. `with` closes it. See `AsyncMirror`."""
+
+    def __init__(self, inner: AsyncMirror) -> None:
+        self._inner = inner
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def get(self, key: Key) -> Entry | None:
+        return self._inner.get(key)
+
+    def entries(self) -> list[Entry]:
+        return self._inner.entries()
+
+    @property
+    def is_current(self) -> bool:
+        return self._inner.is_current
+
+    changed = _blocking(AsyncMirror.changed)
+    close = _blocking(AsyncMirror.close)
 
 
 class _InnerClient(AsyncClient):
@@ -139,22 +164,25 @@ class Client:
         client._inner = self._inner.namespace(name)
         return client
 
-    def range(self, **options: Unpack[RangeOptions]) -> Generator[Entry, None, None]:
+    def range(self, *, snapshot: bool = True, **options: Unpack[RangeOptions]) -> Generator[Entry, None, None]:
         """Iterates over one snapshot. See `AsyncClient.range`."""
-        pages = Pages(self._inner._transport, self._inner._path, options)
+        pages = Pages(self._inner._transport, self._inner._path, options, Reading(snapshot))
         try:
             while not pages.is_done:
-                yield from _run(pages.next())
+                for entry in run_blocking(pages.next()):
+                    if pages.is_idle():
+                        run_blocking(pages.keep_alive())
+                    yield entry
         finally:
-            _run(pages.close())
+            run_blocking(pages.close())
 
     def watch(self, *, token: str | None = None, **options: Unpack[WatchOptions]) -> Watch:
         """Opens a watch of the changes from now on, or from the token of an earlier watch."""
-        return Watch(_run(self._inner.watch(token=token, **options)))
+        return Watch(run_blocking(self._inner.watch(token=token, **options)))
 
     def watch_after(self, snapshot: Snapshot) -> Watch:
         """Opens a watch of exactly the changes after a snapshot, in its range."""
-        return Watch(_run(self._inner.watch_after(snapshot)))
+        return Watch(run_blocking(self._inner.watch_after(snapshot)))
 
     def transact(self, function: Callable[[Transaction], T]) -> T:
         """Runs a function as a serializable transaction, and again after a conflict. See `AsyncClient.transact`."""
@@ -165,8 +193,12 @@ class Client:
                 raise TypeError("an async function needs AsyncClient")
             return result
 
-        return _run(self._inner.transact(run))
+        return run_blocking(self._inner.transact(run))
 
-    def lock(self, key: Key, *, ttl: float, wait: float = 0) -> Lock:
-        """Takes a lock for `ttl` seconds. Raises `lock_busy` if another holder still has it after `wait` seconds."""
-        return Lock(_run(self._inner.lock(key, ttl=ttl, wait=wait)))
+    def lock(self, key: Key, *, ttl: float, wait: float = 0, renew: bool = False) -> Lock:
+        """Takes a lock for `ttl` seconds, which a thread extends if `renew` is set. See `AsyncClient.lock`."""
+        return Lock(run_blocking(self._inner.lock(key, ttl=ttl, wait=wait, renew=renew)))
+
+    def mirror(self, **bounds: Unpack[Bounds]) -> Mirror:
+        """Reads a range into a local copy, which follows the store until it is closed."""
+        return Mirror(run_blocking(self._inner.mirror(**bounds)))

@@ -1,20 +1,24 @@
-"""The client for asyncio. Keys travel in JSON, since HTTP libraries and proxies rewrite paths such as `..`."""
+"""The client for asyncio."""
 
 import copy
-import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import Self, TypeVar, Unpack
 from urllib.parse import quote
 
+from . import _keys
 from ._batch import Batch, BatchResults, Condition
-from ._errors import ConditionFailed, FirnError
+from ._bounds import Bounds, query_of
+from ._errors import ConditionFailed, OutcomeUnknown
+from ._http import Request
 from ._io import AsyncIo, Io
-from ._lock import AsyncLock, check_ttl
-from ._range import Bounds, Pages, RangeOptions, Snapshot, query_of, read_range
+from ._lock import AsyncLock, take_lock
+from ._mirror import AsyncMirror
+from ._range import Pages, RangeOptions, Reading, Snapshot, read_range
+from ._settings import Settings
+from ._transact import Runs
 from ._transaction import AsyncTransaction
-from ._transport import Backoff, Request, Settings, Stopwatch, Transport
-from ._values import Entry, Key, Value, check_options, read_entry, to_base64
+from ._transport import Transport
+from ._values import Entry, Key, Value, check_options, to_bytes
 from ._watch import AsyncWatch, WatchOptions
 
 T = TypeVar("T")
@@ -37,7 +41,7 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Closes the connections, which the clients of other namespaces share."""
-        await self._transport.close()
+        await self._transport.sessions.close()
 
     def namespace(self, name: str) -> Self:
         """A client of another namespace, with the same connections."""
@@ -50,42 +54,62 @@ class AsyncClient:
         await self._transport.read(Request("PUT", _path_of(name)))
 
     async def get(self, key: Key) -> Entry | None:
-        return (await self.multi_get([key]))[0]
+        return await _keys.get(self._transport, self._path, to_bytes(key))
 
     async def multi_get(self, keys: Iterable[Key]) -> list[Entry | None]:
         """Reads several keys from one snapshot."""
         if isinstance(keys, str | bytes):
             raise TypeError("multi_get takes a list of keys: for one key, use get")
-        body = {"keys": [{"b64": to_base64(key)} for key in keys]}
-        reply = await self._transport.read(Request("POST", f"{self._path}/mget", body))
-        return [entry and read_entry(entry) for entry in reply["entries"]]
+        return await _keys.multi_get(self._transport, self._path, keys)
 
-    async def put(self, key: Key, value: Value, *, ttl: float | None = None, **condition: Unpack[Condition]) -> int:
-        """Writes a key, and returns its version. `ttl` is in seconds."""
-        done = await self.batch(Batch().put(key, value, ttl=ttl, **condition))
-        return done.versions[0] or 0
+    async def put(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: float | None = None,
+        idempotency_key: str | None = None,
+        **condition: Unpack[Condition],
+    ) -> int:
+        """Writes a key, and returns its version. `ttl` is in seconds. For `idempotency_key`, see `batch`."""
+        request = _keys.large_put(self._path, key, value, ttl, condition)
+        if request is None:
+            done = await self._write(Batch().put(key, value, ttl=ttl, **condition), idempotency_key)
+            return done.versions[0] or 0
+        try:
+            response = await self._transport.write(request, idempotency_key)
+        except ConditionFailed as error:
+            error.problem.setdefault("index", 0)
+            error._name(to_bytes(key))
+            raise
+        if b"kv-version" not in response.headers:
+            raise OutcomeUnknown("outcome_unknown", "the response has no KV-Version: check the address and any proxy")
+        return int(response.headers[b"kv-version"])
 
-    async def delete(self, key: Key, **condition: Unpack[Condition]) -> None:
-        await self.batch(Batch().delete(key, **condition))
+    async def delete(self, key: Key, *, idempotency_key: str | None = None, **condition: Unpack[Condition]) -> None:
+        await self._write(Batch().delete(key, **condition), idempotency_key)
 
-    async def delete_range(self, *, all: bool = False, **bounds: Unpack[Bounds]) -> None:
+    async def delete_range(
+        self, *, all: bool = False, idempotency_key: str | None = None, **bounds: Unpack[Bounds]
+    ) -> None:
         """Deletes a range. Only `all=True` deletes the whole namespace."""
-        await self.batch(Batch().delete_range(all=all, **bounds))
+        await self._write(Batch().delete_range(all=all, **bounds), idempotency_key)
 
-    async def batch(self, batch: Batch) -> BatchResults:
-        if not batch._ops:
-            return BatchResults([], [])
-        send = self._transport.read if batch._is_read_only() else self._transport.write
-        reply = await send(Request("POST", f"{self._path}/batch", {"ops": list(batch._ops)}))
-        results = reply.get("results", [None] * len(reply["versions"]))
-        return BatchResults(reply["versions"], [entry and read_entry(entry) for entry in results])
+    async def batch(self, batch: Batch, *, idempotency_key: str | None = None) -> BatchResults:
+        """Applies a batch. For ten minutes, the same write with the same `idempotency_key` only gets its result."""
+        return await self._write(batch, idempotency_key)
 
-    async def range(self, **options: Unpack[RangeOptions]) -> AsyncGenerator[Entry, None]:
-        """Iterates over one snapshot. Raises `snapshot_expired` if its node stops, or if it is idle for too long."""
-        pages = Pages(self._transport, self._path, options)
+    async def range(self, *, snapshot: bool = True, **options: Unpack[RangeOptions]) -> AsyncGenerator[Entry, None]:
+        """Iterates over one snapshot. Raises `snapshot_expired` if its node stops, or if one entry takes over 50 s.
+
+        With `snapshot=False`, each page shows its own instant, and nothing expires.
+        """
+        pages = Pages(self._transport, self._path, options, Reading(snapshot))
         try:
             while not pages.is_done:
                 for entry in await pages.next():
+                    if pages.is_idle():
+                        await pages.keep_alive()
                     yield entry
         finally:
             await pages.close()
@@ -114,43 +138,22 @@ class AsyncClient:
 
         So the function should have no other effects. If it raises an exception, nothing is written.
         """
-        backoff = Backoff(self._transport.io, self._transport.timeout)
-        while True:
-            transaction = AsyncTransaction(self)
-            failure = None
-            try:
-                result = await function(transaction)
-            except Exception as error:
-                failure = error
-            try:
-                await transaction._finish(commit=failure is None)
-            except ConditionFailed:
-                if await backoff.wait():
-                    continue
-                raise
-            if failure is not None:
-                raise failure
-            return result
+        return await Runs(self._transport, self._path, function).finish()
 
-    async def lock(self, key: Key, *, ttl: float, wait: float = 0) -> AsyncLock:
-        """Takes a lock for `ttl` seconds. Raises `lock_busy` if another holder still has it after `wait` seconds."""
-        check_ttl(ttl)
-        holder = uuid.uuid4().hex.encode()
-        backoff = Backoff(self._transport.io, wait)
-        while True:
-            # Poll by reading, since the server stores the result of each failed write.
-            if await self.get(key) is None:
-                with suppress(ConditionFailed):
-                    stopwatch = Stopwatch()
-                    token = await self.put(key, holder, ttl=ttl, if_absent=True)
-                    lock = AsyncLock(self, key, holder, token)
-                    # A retry gets the first attempt's result, even if that lock has expired since.
-                    if stopwatch.elapsed() >= ttl:
-                        await self.transact(lock.check)
-                    return lock
-            if backoff.time_left() == 0:
-                raise FirnError("lock_busy", f"another holder has the lock {key!r}")
-            await backoff.wait()
+    async def lock(self, key: Key, *, ttl: float, wait: float = 0, renew: bool = False) -> AsyncLock:
+        """Takes a lock for `ttl` seconds. Raises `lock_busy` if another holder still has it after `wait` seconds.
+
+        With `renew`, it extends itself in the background until it is released or lost.
+        """
+        return await take_lock(self._transport, self._path, key, ttl, wait, renew)
+
+    async def mirror(self, **bounds: Unpack[Bounds]) -> AsyncMirror:
+        """Reads a range into a local copy, which follows the store until it is closed."""
+        check_options(bounds, Bounds.__annotations__)
+        return await AsyncMirror(self._transport, self._path, bounds)._begin()
+
+    def _write(self, batch: Batch, idempotency_key: str | None) -> Awaitable[BatchResults]:
+        return batch._send(self._transport, self._path, idempotency_key)
 
 
 def _path_of(namespace: str) -> str:

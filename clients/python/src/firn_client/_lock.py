@@ -1,16 +1,32 @@
 """A lock is a key whose value is a random ID of its holder. Its token is the version at which the key was created.
 
 The holder is recognized by the value, because a move between shards raises the version.
+The holder counts its time from before each write, so it gives the lock up before the store does.
 """
 
-from typing import TYPE_CHECKING, Self
+import math
+import threading
+import time
+import uuid
+from contextlib import suppress
+from typing import Self
 
-from ._errors import FirnError
+from . import _keys
+from ._batch import Batch
+from ._errors import ConditionFailed, FirnError
+from ._io import Io
+from ._slots import Slots
+from ._time import Backoff, Stopwatch, pause_after
+from ._transact import Runs
 from ._transaction import AsyncTransaction
-from ._values import Key
+from ._transport import Transport
+from ._values import Key, to_bytes
 
-if TYPE_CHECKING:
-    from ._client import AsyncClient
+# Shares of the TTL. The store's clock may run faster than ours.
+_HELD_SHARE = 0.9
+_RENEWAL_SHARE = 1 / 3
+# Timers stop while the machine sleeps, so a wait looks at the clocks this often.
+_LONGEST_WAIT_SECONDS = 1.0
 
 
 def check_ttl(ttl: float | None) -> None:
@@ -18,17 +34,61 @@ def check_ttl(ttl: float | None) -> None:
         raise TypeError("a lock needs a ttl, in seconds")
 
 
+class _Lease:
+    """The time for which the holder can rely on its lock. Once that has ended, it never begins again."""
+
+    def __init__(self, io: Io, start: Stopwatch, ttl: float) -> None:
+        self.start = start
+        self.ttl = ttl
+        self._io = io
+        self._has_ended = False
+        self._changed = io.signal()
+        self._mutex = threading.RLock()
+
+    def time_until(self, share: float) -> float:
+        with self._mutex:
+            elapsed = self.start.elapsed()
+            self._has_ended |= elapsed >= self.ttl * _HELD_SHARE
+            return 0.0 if self._has_ended else max(0.0, self.ttl * share - elapsed)
+
+    def restart(self, start: Stopwatch, ttl: float) -> None:
+        with self._mutex:
+            if self.time_until(_HELD_SHARE):
+                self.start = start
+                self.ttl = ttl
+                self._changed.set()
+                self._changed = self._io.signal()
+
+    def end(self) -> None:
+        with self._mutex:
+            self._has_ended = True
+            self._changed.set()
+
+    async def wait_until(self, share: float, timeout: float) -> bool:
+        deadline = time.monotonic() + timeout
+        while True:
+            changed = self._changed
+            left = self.time_until(share)
+            if not left or time.monotonic() >= deadline:
+                return not left
+            await changed.wait(min(left, deadline - time.monotonic(), _LONGEST_WAIT_SECONDS))
+
+
 class AsyncLock:
-    """A lock that was taken. It does not extend itself, and its methods raise `lock_lost` once it has expired.
+    """A lock that was taken. `check`, `extend` and `release` raise `lock_lost` once it has expired.
 
     `token` is the fencing token, which is higher for each later holder of the key.
     """
 
-    def __init__(self, client: "AsyncClient", key: Key, holder: bytes, token: int) -> None:
+    def __init__(self, transport: Transport, path: str, key: Key, holder: bytes, token: int, lease: _Lease) -> None:
         self.token = token
-        self._client = client
+        self._transport = transport
+        self._path = path
         self._key = key
         self._holder = holder
+        self._lease = lease
+        # Extensions take turns, so that the lease follows the one that the store has applied last.
+        self._extending = Slots(transport.io, 1)
         self._is_released = False
 
     async def __aenter__(self) -> Self:
@@ -45,28 +105,88 @@ class AsyncLock:
             # The block's own error may be a cancellation, or an unknown outcome.
             error.add_note(f"releasing the lock failed too: {failure}")
 
+    @property
+    def is_held(self) -> bool:
+        """Whether the holder can still rely on the lock. This sends no request, and never turns true again."""
+        return self._lease.time_until(_HELD_SHARE) > 0
+
+    async def wait_lost(self, timeout: float | None = None) -> bool:
+        """Waits until the lock is lost or released. Returns `False` if it is still held after the timeout."""
+        return await self._lease.wait_until(_HELD_SHARE, math.inf if timeout is None else timeout)
+
     async def check(self, transaction: AsyncTransaction) -> None:
         """Lets a transaction commit only while this lock is held."""
-        if transaction._client._path != self._client._path:
+        if transaction._path != self._path:
             raise ValueError("the lock and the transaction are in different namespaces")
         entry = await transaction.get(self._key)
         if entry is None or entry.value != self._holder:
+            self._lease.end()
             raise FirnError("lock_lost", f"the lock {self._key!r} is no longer held")
+        transaction._locks[entry.key] = self._holder
 
     async def extend(self, ttl: float) -> None:
-        """Makes the lock expire `ttl` seconds from now."""
+        """Makes the lock expire `ttl` seconds from now. Later renewals use this `ttl`."""
         check_ttl(ttl)
-
-        async def rewrite(transaction: AsyncTransaction) -> None:
-            await self.check(transaction)
-            transaction.put(self._key, self._holder, ttl=ttl)
-
-        await self._client.transact(rewrite)
+        await self._extend(self._transport, ttl)
 
     async def release(self) -> None:
         async def delete(transaction: AsyncTransaction) -> None:
             await self.check(transaction)
             transaction.delete(self._key)
 
-        await self._client.transact(delete)
+        self._lease.end()
+        await Runs(self._transport, self._path, delete).finish(takes_turns=False)
         self._is_released = True
+
+    async def _extend(self, transport: Transport, new_ttl: float | None = None) -> None:
+        async def rewrite(transaction: AsyncTransaction) -> None:
+            transaction._is_urgent = True
+            await self.check(transaction)
+            transaction.put(self._key, self._holder, ttl=ttl)
+
+        await self._extending.acquire(math.inf)
+        try:
+            ttl = self._lease.ttl if new_ttl is None else new_ttl
+            start = Stopwatch()
+            # The store may apply a shorter TTL even if the call fails.
+            if 0 < ttl * _HELD_SHARE < self._lease.time_until(_HELD_SHARE):
+                self._lease.restart(start, ttl)
+            await Runs(transport, self._path, rewrite).finish(takes_turns=False)
+            self._lease.restart(start, ttl)
+        finally:
+            self._extending.release()
+
+    async def _renew(self) -> None:
+        lease = self._lease
+        while self.is_held and not self._transport.sessions.is_closed:
+            if await lease.wait_until(_RENEWAL_SHARE, _LONGEST_WAIT_SECONDS) and self.is_held:
+                timeout = min(lease.time_until(_HELD_SHARE), self._transport.timeout)
+                try:
+                    await self._extend(self._transport.for_renewal(lease.ttl, timeout))
+                except FirnError:
+                    await self.wait_lost(pause_after(lease.start.elapsed() - lease.ttl * _RENEWAL_SHARE))
+
+    async def _begin(self, renew: bool) -> Self:
+        # A retry gets the first attempt's result, even if that lock has expired since.
+        if not self._lease.time_until(_RENEWAL_SHARE if renew else _HELD_SHARE):
+            self._lease = _Lease(self._transport.io, Stopwatch(), self._lease.ttl)
+            await self._extend(self._transport)
+        if renew:
+            self._transport.io.spawn(self._renew())
+        return self
+
+
+async def take_lock(transport: Transport, path: str, key: Key, ttl: float, wait: float, renew: bool) -> AsyncLock:
+    check_ttl(ttl)
+    holder = uuid.uuid4().hex.encode()
+    backoff = Backoff(transport.io, wait)
+    while True:
+        # Poll by reading, since the server stores the result of each failed write.
+        if await _keys.get(transport, path, to_bytes(key)) is None:
+            with suppress(ConditionFailed):
+                lease = _Lease(transport.io, Stopwatch(), ttl)
+                done = await Batch().put(key, holder, ttl=ttl, if_absent=True)._send(transport, path, is_urgent=True)
+                return await AsyncLock(transport, path, key, holder, done.versions[0] or 0, lease)._begin(renew)
+        if backoff.time_left() == 0:
+            raise FirnError("lock_busy", f"another holder has the lock {key!r}")
+        await backoff.wait()

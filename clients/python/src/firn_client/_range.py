@@ -1,28 +1,21 @@
-"""Ranges of keys, which are read in pages from one snapshot."""
+"""Ranges of keys, which are read in pages. `path` is that of the namespace."""
 
-from collections.abc import Mapping
-from contextlib import suppress
+import math
+import time
 from dataclasses import dataclass
-from typing import TypedDict
-from urllib.parse import quote, urlencode
+from typing import Any
+from urllib.parse import quote
 
+from ._bounds import Bounds, query_of
 from ._errors import FirnError
-from ._transport import Backoff, Request, Transport
-from ._values import Entry, Key, check_options, read_entry, to_bytes
+from ._http import Request
+from ._time import Backoff
+from ._transport import Transport
+from ._values import Entry, check_options, read_entry
 
 _PAGE_ENTRIES = 1000
-_FREE_TIMEOUT_SECONDS = 1.0
-# A URL has up to 64 KiB, and needs room for the address, the namespace and a token.
-_LONGEST_QUERY = 60_000
-
-
-class Bounds(TypedDict, total=False):
-    """The keys that satisfy all of these. `start` is inclusive, and `end` is exclusive without `include_end`."""
-
-    prefix: Key
-    start: Key
-    end: Key
-    include_end: bool
+# The server ends a snapshot after 60 seconds without a request.
+_KEEP_ALIVE_SECONDS = 10.0
 
 
 class RangeOptions(Bounds, total=False):
@@ -45,73 +38,108 @@ class Snapshot:
     _options: RangeOptions
 
 
-def contains(bounds: Bounds, key: bytes) -> bool:
-    if not key.startswith(to_bytes(bounds.get("prefix", b""))) or key < to_bytes(bounds.get("start", b"")):
-        return False
-    if "end" not in bounds:
-        return True
-    end = to_bytes(bounds["end"])
-    return key <= end if bounds.get("include_end") else key < end
+@dataclass(frozen=True)
+class Reading:
+    """How a range is read: from a snapshot of its own, from the namespace's snapshot `at`, or from none."""
+
+    snapshot: bool = True
+    at: str = ""
+    fingerprints: bool = False
+    watch_token: bool = False
+    is_urgent: bool = False
 
 
-def query_of(parameters: Mapping[str, object]) -> str:
-    given = {name: "true" if value is True else value for name, value in parameters.items() if value is not False}
-    query = urlencode(given, quote_via=quote)
-    if len(query) > _LONGEST_QUERY:
-        raise ValueError(f"the bounds take {len(query)} bytes in a URL, of at most {_LONGEST_QUERY}: use shorter ones")
-    return query
+_FOR_ANY_USE = Reading(fingerprints=True, watch_token=True)
 
 
 class Pages:
-    """Reads the pages of one snapshot. `path` is that of the namespace."""
-
-    def __init__(self, transport: Transport, path: str, options: RangeOptions, fingerprint: bool = False) -> None:
+    def __init__(self, transport: Transport, path: str, options: RangeOptions, reading: Reading) -> None:
         check_options(options, RangeOptions.__annotations__)
+        if not isinstance(reading.snapshot, bool):
+            raise TypeError(f"snapshot is {reading.snapshot!r}: pass True or False")
         self.watch_token = ""
         self.fingerprints: list[str] = []
         self.is_done = False
         self._transport = transport
+        self._reading = reading
         rest = options.copy()
-        self._left = rest.pop("limit", float("inf"))
+        self._left = rest.pop("limit", math.inf)
         self._page = rest.pop("page", _PAGE_ENTRIES)
         if self._left < 1 or self._page < 1:
             raise ValueError("limit and page must be at least 1")
-        self._target = f"{path}/range?" + query_of({**rest, "snapshot": True, "fingerprint": fingerprint})
-        self._headers: dict[str, str] = {}
+        query = query_of({**rest, "fingerprint": reading.fingerprints, "at": reading.at or False})
+        self._target = f"{path}/range?{query}&" if query else f"{path}/range?"
+        self._cursor = ""
         self._snapshot: str | None = None
+        self._requested_at = 0.0
 
     async def next(self) -> list[Entry]:
-        target = f"{self._target}&limit={min(self._page, self._left)}"
-        page = await self._transport.read(Request("GET", target, headers=self._headers))
-        # The cursor contains a key, which may be too long for a URL.
-        self._headers = {"KV-Cursor": page["next_cursor"]}
+        page = await self._read_page()
+        self._cursor = page["next_cursor"] or ""
         self._snapshot = page.get("snapshot")
         self._left -= len(page["entries"])
-        self.is_done = page["next_cursor"] is None or self._left == 0
-        self.watch_token = page["watch_token"]
+        self.is_done = not self._cursor or self._left == 0
+        self.watch_token = page.get("watch_token", "")
         if "fingerprint" in page:
             self.fingerprints.append(page["fingerprint"])
         return [read_entry(body) for body in page["entries"]]
 
+    def is_idle(self) -> bool:
+        """Whether `keep_alive` is due. There is no timer, so that a forgotten iterator holds nothing for long."""
+        is_needed = self._snapshot is not None and not self.is_done
+        return is_needed and time.monotonic() - self._requested_at >= _KEEP_ALIVE_SECONDS
+
+    async def keep_alive(self) -> None:
+        await self._transport.hint(self._request("snapshot=true&count_only=true&limit=1"))
+
     async def close(self) -> None:
-        """Frees a snapshot that has pages left. If that fails, it expires."""
         if self._snapshot is not None:
-            request = Request("DELETE", f"/v1/snapshots/{quote(self._snapshot, safe='')}")
-            with suppress(FirnError):
-                await self._transport.send(self._transport.current, request, _FREE_TIMEOUT_SECONDS)
+            await free_snapshot(self._transport, self._snapshot)
+
+    async def _read_page(self) -> Any:
+        limit = min(self._page, self._left)
+        if not self._reading.snapshot:
+            return await self._transport.read(self._request(f"limit={limit}"))
+        if limit == self._left and not self._cursor and not self._reading.watch_token:
+            # One page is consistent by itself, but large values can cut it short.
+            page = await self._transport.read(self._request(f"limit={limit}"))
+            if len(page["entries"]) == limit or page["next_cursor"] is None:
+                return page
+        request = self._request(f"snapshot=true&limit={limit}")
+        request.opens_snapshot = not self._cursor
+        preferences = [] if self._reading.watch_token else ["no-watch-token"]
+        if limit == self._left:
+            preferences.append("last-page")
+        if preferences:
+            request.headers["Prefer"] = ", ".join(preferences)
+        return await self._transport.read(request)
+
+    def _request(self, query: str) -> Request:
+        self._requested_at = time.monotonic()
+        # The cursor contains a key, which may be too long for a URL.
+        headers = {"KV-Cursor": self._cursor} if self._cursor else {}
+        is_urgent = self._reading.is_urgent or self._snapshot is not None
+        return Request("GET", self._target + query, headers=headers, is_urgent=is_urgent)
 
 
-async def read_range(transport: Transport, path: str, options: RangeOptions) -> Snapshot:
+async def free_snapshot(transport: Transport, snapshot: str) -> None:
+    """If this fails, the snapshot expires."""
+    await transport.hint(Request("DELETE", f"/v1/snapshots/{quote(snapshot, safe='')}", is_urgent=True))
+
+
+async def read_range(
+    transport: Transport, path: str, options: RangeOptions, reading: Reading = _FOR_ANY_USE
+) -> Snapshot:
     backoff = Backoff(transport.io, transport.timeout)
     while True:
-        pages = Pages(transport, path, options, fingerprint=True)
+        pages = Pages(transport, path, options, reading)
         entries: list[Entry] = []
         try:
             while not pages.is_done:
                 entries += await pages.next()
             return Snapshot(entries, pages.watch_token, pages.fingerprints, path, options)
         except FirnError as error:
-            if error.code != "snapshot_expired" or not await backoff.wait():
+            if error.code != "snapshot_expired" or reading.at or not await backoff.wait():
                 raise
         finally:
             await pages.close()

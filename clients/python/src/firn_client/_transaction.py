@@ -1,19 +1,26 @@
-"""Optimistic transactions. The server holds nothing for them.
+"""One run of an optimistic transaction.
 
 A transaction records what it reads, and buffers what it writes. It commits as one batch, whose conditions are the
 versions and the range fingerprints that it has read. Before that, its reads may contradict each other, and therefore
-even a result without writes, or an exception, is validated.
+even a result without writes, or an exception, is validated, unless the run has read a snapshot.
 """
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Unpack
+from typing import TypeVar, Unpack
 
+from . import _keys
 from ._batch import Batch
-from ._range import RangeOptions, Snapshot, contains
+from ._bounds import Bounds, contains
+from ._errors import ConditionFailed, FirnError
+from ._range import RangeOptions, Reading, Snapshot, read_range
+from ._transport import Transport
+from ._turns import Ticket
 from ._values import Entry, Json, Key, Value, to_bytes
 
-if TYPE_CHECKING:
-    from ._client import AsyncClient
+T = TypeVar("T")
+
+_SNAPSHOT_LOST = {"snapshot_expired", "unknown_parameter"}
 
 
 @dataclass
@@ -26,30 +33,41 @@ class _Put:
 class AsyncTransaction:
     """One run of the function of `transact`. Reads see its own writes, with version 0 and no expiry time."""
 
-    def __init__(self, client: "AsyncClient") -> None:
-        self._client = client
+    def __init__(self, transport: Transport, path: str, at: str, is_urgent: bool) -> None:
+        self._transport = transport
+        self._path = path
+        self._at = at
+        self._is_urgent = is_urgent
+        # The error that has cost this run its snapshot. The function may have caught it.
+        self._void: FirnError | None = None
+        # The holder of each lock that was checked.
+        self._locks: dict[bytes, bytes] = {}
         self._reads: dict[bytes, Entry | None] = {}
         self._ranges: list[Snapshot] = []
         self._writes: dict[bytes, _Put | None] = {}
         self._has_ended = False
 
     async def get(self, key: Key) -> Entry | None:
+        self._require_running()
         key = to_bytes(key)
         if key in self._writes:
             put = self._writes[key]
             return put.entry if put else None
         if key not in self._reads:
+            entry = await self._read(_keys.get(self._transport, self._path, key, self._at, self._is_urgent))
             # A concurrent read of the key may finish first.
-            self._reads.setdefault(key, await self._client.get(key))
+            self._reads.setdefault(key, entry)
         return self._reads[key]
 
     async def range(self, **options: Unpack[RangeOptions]) -> list[Entry]:
         """Reads a range. A key that is added to the part that was read is a conflict too."""
+        self._require_running()
         own = {key: put for key, put in self._writes.items() if contains(options, key)}
         limit = options.get("limit")
         if limit:
             options["limit"] = limit + sum(put is None for put in own.values())
-        snapshot = await self._client.read_range(**options)
+        reading = Reading(snapshot=not self._at, at=self._at, fingerprints=True, is_urgent=self._is_urgent)
+        snapshot = await self._read(read_range(self._transport, self._path, options, reading))
         self._ranges.append(snapshot)
         entries = [entry for entry in snapshot.entries if entry.key not in own]
         for put in filter(None, own.values()):
@@ -65,17 +83,54 @@ class AsyncTransaction:
         self._write(key, None)
 
     def _write(self, key: Key, put: _Put | None) -> None:
-        if self._has_ended:
-            raise ValueError("the transaction has ended: write before its function returns")
+        self._require_running()
         self._writes[to_bytes(key)] = put
 
-    async def _finish(self, commit: bool) -> None:
+    def _require_running(self) -> None:
+        if self._has_ended:
+            raise ValueError("the transaction has ended: read and write before its function returns")
+
+    async def _read(self, reading: Awaitable[T]) -> T:
+        try:
+            return await reading
+        except FirnError as error:
+            if self._at and error.code in _SNAPSHOT_LOST and not self._has_ended:
+                self._void = error
+            raise
+
+    def _is_unused(self) -> bool:
+        return not (self._reads or self._ranges or self._writes)
+
+    def _ticket(self) -> Ticket:
+        ranges: list[Bounds] = [snapshot._options for snapshot in self._ranges]
+        return Ticket(self._path, set(self._reads), ranges, set(self._writes), self._transport.io.signal())
+
+    async def _commit(self, time_left: Callable[[], float], claim: str) -> None:
         """Raises `ConditionFailed` after a conflict."""
-        self._has_ended = True
-        writes = self._writes if commit else {}
         # One read comes from one snapshot.
-        if not writes and len(self._reads) + len(self._ranges) <= 1:
+        if not self._writes and (self._at or len(self._reads) + len(self._ranges) <= 1):
             return
+        while True:
+            try:
+                await self._batch()._send(self._transport, self._path, is_urgent=True, claim=claim)
+                return
+            except ConditionFailed as error:
+                if not await self._follow_renewal(error.key):
+                    raise
+                if not time_left():
+                    self._locks.pop(error.key or b"")
+
+    async def _follow_renewal(self, key: bytes | None) -> bool:
+        """Returns whether the conflict was only the renewal of a lock, and then expects its new version."""
+        if key is None or key not in self._locks:
+            return False
+        entry = await _keys.get(self._transport, self._path, key, is_urgent=True)
+        if entry is None or entry.value != self._locks[key] or entry == self._reads.get(key):
+            return False
+        self._reads[key] = entry
+        return True
+
+    def _batch(self) -> Batch:
         batch = Batch()
         for key, entry in self._reads.items():
             if entry:
@@ -84,9 +139,9 @@ class AsyncTransaction:
                 batch.check(key, if_absent=True)
         for snapshot in self._ranges:
             batch.check_range(snapshot)
-        for key, put in writes.items():
+        for key, put in self._writes.items():
             if put:
                 batch.put(key, put.value, ttl=put.ttl)
             else:
                 batch.delete(key)
-        await self._client.batch(batch)
+        return batch

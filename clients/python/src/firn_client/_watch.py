@@ -3,16 +3,20 @@
 import asyncio
 import json
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Any, Self
 
+from ._bounds import Bounds, query_of
 from ._errors import FirnError, error_of
-from ._io import BlockingIo, Response
-from ._range import Bounds, query_of
-from ._transport import Attempts, Request, Transport, network_errors
+from ._http import Connection, Request, Timer
+from ._io import BlockingIo
+from ._retry import Attempts
+from ._transport import Transport
 from ._values import read_member, read_type
 
 _HEARTBEAT = "1s"
 _SILENCE_LIMIT_SECONDS = 4.0
+_TIMER = Timer(_SILENCE_LIMIT_SECONDS)
 _OPS = {"put", "delete", "delete_range", "drop_namespace"}
 
 
@@ -41,19 +45,38 @@ class Event:
         return None if self.value is None else json.loads(self.value)
 
 
+def event_of(line: dict[str, Any]) -> Event | None:
+    if line.get("op") not in _OPS:
+        return None
+    return Event(
+        op=line["op"],
+        key=read_member(line, "key") or read_member(line, "start") or b"",
+        value=read_member(line, "value"),
+        end=read_member(line, "to"),
+        type=read_type(line),
+        version=line["version"],
+        expires_at_ms=line.get("expires_at_ms"),
+        more=line.get("more", False),
+    )
+
+
 class AsyncWatch:
     """An endless iterator over changes, each once. It fails if no node serves it for the client's timeout.
 
     A new watch of the same keys can continue at `token`. The changes of `unreachable_shards` follow when those return.
     """
 
-    def __init__(self, transport: Transport, path: str, options: dict[str, object], token: str | None) -> None:
+    def __init__(
+        self, transport: Transport, path: str, options: dict[str, object], token: str | None, wants_time: bool = False
+    ) -> None:
         self.token = token or ""
         self.unreachable_shards: list[int] = []
         self._transport = transport
         self._target = f"{path}/watch?" + query_of({**options, "heartbeat": _HEARTBEAT})
-        self._address = transport.current
-        self._response: Response | None = None
+        self._address = transport.route.current
+        self._headers = {"Prefer": "time"} if wants_time else {}
+        self._has_time = False
+        self._connection: Connection | None = None
         self._buffer = bytearray()
         self._is_closed = False
         self._reading: asyncio.Task[dict[str, Any]] | None = None
@@ -65,17 +88,8 @@ class AsyncWatch:
         while not self._is_closed:
             line = await self._next_line()
             self._move_past(line)
-            if line.get("op") in _OPS:
-                return Event(
-                    op=line["op"],
-                    key=read_member(line, "key") or read_member(line, "start") or b"",
-                    value=read_member(line, "value"),
-                    end=read_member(line, "to"),
-                    type=read_type(line),
-                    version=line["version"],
-                    expires_at_ms=line.get("expires_at_ms"),
-                    more=line.get("more", False),
-                )
+            if event := event_of(line):
+                return event
         raise StopAsyncIteration
 
     async def __aenter__(self) -> Self:
@@ -86,24 +100,32 @@ class AsyncWatch:
 
     async def close(self) -> None:
         self._is_closed = True
+        self._forget_cancelled_reading()
         if self._reading:
             self._reading.cancel()
             await asyncio.gather(self._reading, return_exceptions=True)
-        await self._disconnect()
+        self._disconnect()
 
     async def _begin(self) -> Self:
         await self._advance(has_begun=False)
         return self
 
+    def _forget_cancelled_reading(self) -> None:
+        """The end of an event loop cancels it."""
+        if self._reading and self._reading.cancelled():
+            self._reading = None
+
     async def _next_line(self) -> dict[str, Any]:
         """Waits in a task that outlasts a cancelled call. Otherwise polling would restart all timeouts."""
+        self._forget_cancelled_reading()
         if self._reading is None:
             has_event = self._buffer.startswith(b'{"op"') and b"\n" in self._buffer
-            if isinstance(self._transport.io, BlockingIo) or (self._response and has_event):
+            if isinstance(self._transport.io, BlockingIo) or (self._connection and has_event):
                 return await self._advance(has_begun=True)
             self._reading = asyncio.create_task(self._advance(has_begun=True))
         reading = self._reading
-        await asyncio.wait([reading])
+        if not reading.done():
+            await asyncio.wait([reading])
         # An overlapping call may have taken the line.
         if self._is_closed or self._reading is not reading:
             return {}
@@ -115,48 +137,62 @@ class AsyncWatch:
         attempts = None
         while not self._is_closed:
             try:
-                response = self._response or await self._connect()
-                return await self._read_line(response) if has_begun else {}
+                connection = self._connection or await self._connect()
+                return await self._read_line(connection) if has_begun else {}
             except BaseException as error:
-                attempts = attempts or Attempts(self._transport, self._address)
-                await self._disconnect()
+                self._disconnect()
                 if not isinstance(error, FirnError):
                     raise
-                if not self._is_closed and not await attempts.prepare_retry(error, is_patient=has_begun):
-                    raise
+                if self._is_closed:
+                    break
+                attempts = attempts or Attempts(self._transport.route, None, self._transport.timeout, _TIMER.step)
+                attempts.address = self._address
+                pause = attempts.plan_retry(error)
                 self._address = attempts.address
+                if pause is None:
+                    raise
+                await self._transport.io.sleep(pause)
         return {}
 
-    async def _connect(self) -> Response:
+    async def _connect(self) -> Connection:
+        """Opens a connection of its own, and takes no slot: watches must not starve the calls."""
         target = self._target
         if self.token:
             target += "&" + query_of({"from" if self.token.isdigit() else "token": self.token})
-        response = await self._transport.open(self._address, Request("GET", target), _SILENCE_LIMIT_SECONDS)
-        self._response = response
+        self._pool = self._transport.sessions.current().pools[self._address]
+        connection = await self._pool.connect(_SILENCE_LIMIT_SECONDS)
+        self._connection = connection
         self._buffer.clear()
         if self._is_closed:
             raise FirnError("no_response", "the watch was closed")
+        request = Request("GET", target, headers=self._headers)
+        response = await connection.request(request, self._transport.headers, _TIMER)
+        self._transport.route.has_had_reply = True
+        if response.status != HTTPStatus.OK:
+            await connection.finish(_TIMER)
+        self._has_time = b"time" in response.headers.get(b"preference-applied", b"")
         # The first line only reports the start.
-        self._move_past(await self._read_line(response))
-        return response
+        self._move_past(await self._read_line(connection))
+        return connection
 
-    async def _disconnect(self) -> None:
-        response = self._response
-        self._response = None
-        if response:
-            await response.close()
+    def _disconnect(self) -> None:
+        connection = self._connection
+        self._connection = None
+        if connection:
+            self._pool.discard(connection)
 
-    async def _read_line(self, response: Response) -> dict[str, Any]:
+    async def _read_line(self, connection: Connection) -> dict[str, Any]:
         base = self._transport.addresses[self._address]
-        with network_errors(base):
-            searched = 0
-            while (end := self._buffer.find(b"\n", searched)) < 0:
-                searched = len(self._buffer)
-                piece = await response.read()
-                if not piece:
+        response = connection.response
+        searched = 0
+        while (end := self._buffer.find(b"\n", searched)) < 0:
+            searched = len(self._buffer)
+            if not response.pieces:
+                if response.is_complete:
                     raise FirnError("no_response", f"{base} ended the watch")
-                self._buffer += piece
-            line: dict[str, Any] = json.loads(self._buffer[:end].strip() or "{}")
+                await connection.receive(_TIMER)
+            self._buffer += response.take_body()
+        line: dict[str, Any] = connection.parse(self._buffer[:end].strip()) or {}
         del self._buffer[: end + 1]
         if "error" in line:
             raise error_of(line["error"])

@@ -1,0 +1,150 @@
+"""Byte streams. A wait that times out loses nothing, so the caller can look around and go on waiting."""
+
+import asyncio
+import os
+import select
+import socket
+import threading
+from collections import deque
+from contextlib import suppress
+from typing import cast
+
+_PIECE_BYTES = 64 * 1024
+# Beyond this many unread pieces, a slow reader holds the server back.
+_MOST_PIECES = 4
+
+
+class BlockingStream:
+    def __init__(self, connected: socket.socket) -> None:
+        self._socket = connected
+        self._process = os.getpid()
+        self._in_use = threading.RLock()
+
+    async def send(self, data: memoryview, timeout: float) -> int:
+        """Returns the number of bytes that were sent, which is 0 after the timeout."""
+        with self._in_use:
+            self._set_timeout(timeout)
+            try:
+                return self._socket.send(data[:_PIECE_BYTES])
+            except TimeoutError:
+                return 0
+
+    async def receive(self, timeout: float) -> bytes | None:
+        """Returns `None` after the timeout, and no bytes at the end."""
+        with self._in_use:
+            self._set_timeout(timeout)
+            try:
+                return self._socket.recv(_PIECE_BYTES)
+            except TimeoutError:
+                return None
+
+    def is_quiet(self) -> bool:
+        """Whether the stream is open, and has nothing to read."""
+        if self._socket.fileno() < 0:
+            return False
+        # Windows has no `poll`. Elsewhere, `select` refuses high descriptors.
+        if not hasattr(select, "poll"):
+            return not select.select([self._socket], [], [], 0)[0]
+        poll = select.poll()
+        poll.register(self._socket, select.POLLIN)
+        return not poll.poll(0)
+
+    def close(self) -> None:
+        """Also ends another thread's wait. A fork closes only its own descriptor."""
+        if self._process != os.getpid():
+            self._socket.close()
+            return
+        with suppress(OSError):
+            # The method of a TLS socket would switch its encryption off.
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+        with self._in_use:
+            self._socket.close()
+
+    def _set_timeout(self, timeout: float) -> None:
+        # Setting it takes a system call.
+        if self._socket.gettimeout() != timeout:
+            self._socket.settimeout(timeout)
+
+
+class AsyncStream(asyncio.Protocol):
+    """Has the methods of `BlockingStream`."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._pieces: deque[bytes] = deque()
+        self._waiter: asyncio.Future[None] | None = None
+        self._is_full = False
+        self._has_ended = False
+        self._error: Exception | None = None
+
+    async def send(self, data: memoryview, timeout: float) -> int:
+        if self._is_full and self.is_quiet():
+            await self._wait(timeout)
+        if not self.is_quiet():
+            raise BrokenPipeError("the server has stopped reading")
+        if self._is_full:
+            return 0
+        piece = data[:_PIECE_BYTES]
+        self._transport.write(piece)
+        if len(piece) < len(data):
+            # Read an early refusal now: a write that fails would discard it.
+            await asyncio.sleep(0)
+        return len(piece)
+
+    async def receive(self, timeout: float) -> bytes | None:
+        while not self._pieces and not self._has_ended:
+            was_full = self._is_full
+            await self._wait(timeout)
+            if was_full == self._is_full:
+                break
+        if len(self._pieces) == _MOST_PIECES and not self._has_ended:
+            self._transport.resume_reading()
+        if self._pieces:
+            return self._pieces.popleft()
+        if self._error:
+            raise self._error
+        return b"" if self._has_ended else None
+
+    def is_quiet(self) -> bool:
+        return not (self._pieces or self._has_ended or self._transport.is_closing())
+
+    def close(self) -> None:
+        if not self._has_ended and not self._loop.is_closed():
+            self._transport.abort()
+        self._has_ended = True
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._pieces.append(data)
+        if len(self._pieces) == _MOST_PIECES:
+            self._transport.pause_reading()
+        self._wake()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._has_ended = True
+        self._error = error
+        self._wake()
+
+    def pause_writing(self) -> None:
+        self._is_full = True
+
+    def resume_writing(self) -> None:
+        self._is_full = False
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._waiter and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def _wait(self, timeout: float) -> None:
+        self._waiter = self._loop.create_future()
+        timer = self._loop.call_later(timeout, self._wake)
+        try:
+            await self._waiter
+        finally:
+            timer.cancel()
+
+
+Stream = BlockingStream | AsyncStream

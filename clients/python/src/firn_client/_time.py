@@ -1,0 +1,41 @@
+"""Clocks and pauses. All times are in seconds."""
+
+import random
+import time
+
+from ._io import Io
+
+_SHORTEST_PAUSE = 0.01
+_LONGEST_PAUSE = 1.0
+
+
+class Stopwatch:
+    """Uses two clocks: the monotonic one stops while the machine sleeps, and the wall clock may be set back."""
+
+    def __init__(self) -> None:
+        self._monotonic = time.monotonic()
+        self._wall = time.time()
+
+    def elapsed(self) -> float:
+        return max(time.monotonic() - self._monotonic, time.time() - self._wall)
+
+
+def pause_after(failing_for: float) -> float:
+    return random.uniform(0.5, 1) * min(max(failing_for / 2, _SHORTEST_PAUSE), _LONGEST_PAUSE)
+
+
+class Backoff:
+    """Pauses that grow up to a limit, until a deadline."""
+
+    def __init__(self, io: Io, timeout: float) -> None:
+        self._io = io
+        self._start = time.monotonic()
+        self._deadline = self._start + timeout
+
+    def time_left(self) -> float:
+        return max(0.0, self._deadline - time.monotonic())
+
+    async def wait(self) -> bool:
+        """Returns whether there is time for another attempt."""
+        await self._io.sleep(min(pause_after(time.monotonic() - self._start), self.time_left()))
+        return self.time_left() > 0
