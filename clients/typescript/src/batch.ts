@@ -1,10 +1,14 @@
 /** Atomic batches. The server validates them. */
 
-import { BOUND_KEYS, BOUNDS, type Bounds, type Snapshot } from './range.js';
-import { checkNames, checkOptions, type Entry, type Key, member, type Value } from './values.js';
+import { BOUND_KEYS, BOUNDS, type Bounds } from './bounds.js';
+import { ConditionFailed } from './errors.js';
+import type { Snapshot } from './range.js';
+import { post, type Transport } from './transport.js';
+import { checkNames, checkOptions, entryOf, member, readMember, toBytes } from './values.js';
+import type { Entry, EntryBody, Key, Value } from './values.js';
 
 const READS = ['get', 'check', 'check_range'];
-const CONDITIONS = ['ifAbsent', 'ifExists', 'ifVersion'];
+export const CONDITIONS = ['ifAbsent', 'ifExists', 'ifVersion'];
 
 /** At most one of these. It is evaluated against the state before the batch. */
 export interface Condition {
@@ -17,6 +21,21 @@ export interface PutOptions extends Condition {
   ttlMs?: number;
 }
 
+export interface WriteOptions {
+  /** For ten minutes, the same write with the same key only gets its result. Default: a random one. */
+  idempotencyKey?: string;
+}
+
+interface Sending extends WriteOptions {
+  isUrgent?: boolean;
+  claim?: string;
+}
+
+interface BatchReply {
+  versions: (number | null)[];
+  results?: (EntryBody | null)[];
+}
+
 /** For each operation: the new version if it writes, and the entry if it is an increment or finds a key. */
 export interface BatchResults {
   versions: (number | undefined)[];
@@ -27,6 +46,7 @@ export interface BatchResults {
 export class Batch {
   /** @internal */
   readonly ops: { op: string; [member: string]: unknown }[] = [];
+  private readonly checkedRanges = new Map<number, Bounds>();
 
   put(key: Key, value: Value, options: PutOptions = {}): this {
     checkNames(options, ['ttlMs', ...CONDITIONS]);
@@ -68,7 +88,10 @@ export class Batch {
 
   /** Requires that the range still has the keys and versions of the snapshot. */
   checkRange(snapshot: Snapshot): this {
-    for (const fingerprint of snapshot.fingerprints) this.ops.push({ op: 'check_range', fingerprint });
+    for (const fingerprint of snapshot.fingerprints) {
+      this.checkedRanges.set(this.ops.length, { ...snapshot.options });
+      this.ops.push({ op: 'check_range', fingerprint });
+    }
     return this;
   }
 
@@ -101,22 +124,48 @@ export class Batch {
   }
 
   /** @internal */
-  isReadOnly(): boolean {
-    return this.ops.every(({ op }) => READS.includes(op));
+  async send(transport: Transport, path: string, how: Sending): Promise<BatchResults> {
+    if (this.ops.length === 0) return { versions: [], results: [] };
+    const request = post(`${path}/batch`, { ops: this.ops }, how.isUrgent);
+    if (how.claim) request.headers = { ...request.headers, 'kv-transaction': how.claim };
+    const isReadOnly = this.ops.every(({ op }) => READS.includes(op));
+    try {
+      const reply: BatchReply = await (isReadOnly
+        ? transport.read(request)
+        : transport.write(request, how.idempotencyKey));
+      return {
+        versions: reply.versions.map((version) => version ?? undefined),
+        results: reply.versions.map((_, index) => entryOf(reply.results?.[index])),
+      };
+    } catch (error) {
+      throw error instanceof ConditionFailed ? this.withKey(error) : error;
+    }
+  }
+
+  private withKey(error: ConditionFailed): ConditionFailed {
+    const index = error.problem?.index ?? (this.ops.length === 1 ? 0 : -1);
+    const bounds = this.checkedRanges.get(index);
+    if (bounds) return error.about(toBytes(bounds.prefix ?? bounds.start ?? ''), 'the range at');
+    const op = this.ops[index] as EntryBody | undefined;
+    return op ? error.about(readMember(op.key, op.key_b64)) : error;
   }
 
   private add(op: string, key: Key, condition: Condition, members: object = {}): this {
-    checkOptions(condition, CONDITIONS);
+    checkCondition(condition);
     const { ifAbsent, ifExists, ifVersion } = condition;
-    if ([ifAbsent, ifExists].some((flag) => flag !== undefined && flag !== true)) {
-      throw new TypeError('ifAbsent and ifExists must be true, or left out');
-    }
     const conditions = { if_absent: ifAbsent, if_exists: ifExists, if_version: ifVersion };
     this.ops.push({ op, ...member('key', key), ...members, ...conditions });
     return this;
   }
 }
 
-function duration(ms: number): string {
+export function duration(ms: number): string {
   return `${Math.ceil(ms)}ms`;
+}
+
+export function checkCondition(condition: Condition): void {
+  checkOptions(condition, CONDITIONS);
+  if ([condition.ifAbsent, condition.ifExists].some((flag) => flag !== undefined && flag !== true)) {
+    throw new TypeError('ifAbsent and ifExists must be true, or left out');
+  }
 }

@@ -1,33 +1,31 @@
-/** The client. Keys travel in JSON, since `fetch` and proxies rewrite paths such as `..`. */
+/** The client. */
 
-import { Batch, type BatchResults, type Condition, type PutOptions } from './batch.js';
-import { ConditionFailed, FirnError } from './errors.js';
-import { Lock } from './lock.js';
-import { BOUNDS, type Bounds, filterOf, pages, type RangeOptions, readRange, type Snapshot } from './range.js';
-import { Transaction } from './transaction.js';
-import { Backoff, type Settings, Stopwatch, Transport } from './transport.js';
-import { checkNames, checkOptions, Entry, type EntryBody, type Key, toBase64, type Value } from './values.js';
+import { Batch, type BatchResults, type Condition, CONDITIONS, type PutOptions, type WriteOptions } from './batch.js';
+import { BOUNDS, type Bounds, filterOf } from './bounds.js';
+import { get, multiGet, put } from './keys.js';
+import { Lock, type LockOptions } from './lock.js';
+import { Mirror } from './mirror.js';
+import { iterate, type IterationOptions, type RangeOptions, readRange, type Snapshot } from './range.js';
+import { Session, type Settings } from './session.js';
+import { Runs } from './transact.js';
+import type { Transaction } from './transaction.js';
+import { Transport } from './transport.js';
+import { checkNames, checkOptions, type Entry, type Key, type Value } from './values.js';
 import { Watch, type WatchOptions } from './watch.js';
-
-interface BatchReply {
-  versions: (number | null)[];
-  results?: (EntryBody | null)[];
-}
 
 /** A client of one namespace. */
 export class Client {
-  /** @internal */
-  path = pathOf('default');
+  private path = pathOf('default');
   private transport: Transport;
 
   /** `addresses` are nodes of one store, as a list or separated by commas. */
   constructor(addresses: string | readonly string[], settings: Settings = {}) {
-    this.transport = new Transport(addresses, settings);
+    this.transport = new Transport(new Session(addresses, settings));
   }
 
   /** A client of another namespace, with the same settings. */
   namespace(name: string): Client {
-    const client = new Client(this.transport.addresses);
+    const client = new Client(this.transport.session.addresses);
     client.transport = this.transport;
     client.path = pathOf(name);
     return client;
@@ -38,47 +36,41 @@ export class Client {
     await this.transport.read({ method: 'PUT', target: pathOf(name) });
   }
 
-  async get(key: Key): Promise<Entry | undefined> {
-    return (await this.multiGet([key]))[0];
+  get(key: Key): Promise<Entry | undefined> {
+    return get(this.transport, this.path, key);
   }
 
   /** Reads several keys from one snapshot. */
-  async multiGet(keys: readonly Key[]): Promise<(Entry | undefined)[]> {
-    const body = JSON.stringify({ keys: keys.map((key) => ({ b64: toBase64(key) })) });
-    const request = { method: 'POST', target: `${this.path}/mget`, body };
-    return (await this.transport.read<{ entries: (EntryBody | null)[] }>(request)).entries.map(entryOf);
+  multiGet(keys: readonly Key[]): Promise<(Entry | undefined)[]> {
+    return multiGet(this.transport, this.path, keys);
   }
 
   /** Writes a key, and returns its version. */
-  async put(key: Key, value: Value, options: PutOptions = {}): Promise<number> {
-    const { versions } = await this.batch(new Batch().put(key, value, options));
-    return versions[0] ?? 0;
+  async put(key: Key, value: Value, options: PutOptions & WriteOptions = {}): Promise<number> {
+    checkNames(options, ['ttlMs', ...CONDITIONS, 'idempotencyKey']);
+    return put(this.transport, this.path, key, value, withoutKey(options), options.idempotencyKey);
   }
 
-  async delete(key: Key, condition: Condition = {}): Promise<void> {
-    await this.batch(new Batch().delete(key, condition));
+  async delete(key: Key, options: Condition & WriteOptions = {}): Promise<void> {
+    checkNames(options, [...CONDITIONS, 'idempotencyKey']);
+    await this.batch(new Batch().delete(key, withoutKey(options)), { idempotencyKey: options.idempotencyKey });
   }
 
   /** Deletes a range. Only `{ all: true }` deletes the whole namespace. */
-  async deleteRange(range: Bounds | { all: true }): Promise<void> {
-    await this.batch(new Batch().deleteRange(range));
+  async deleteRange(range: (Bounds | { all: true }) & WriteOptions): Promise<void> {
+    checkNames(range, [...BOUNDS, 'all', 'idempotencyKey']);
+    await this.batch(new Batch().deleteRange(withoutKey(range)), { idempotencyKey: range.idempotencyKey });
   }
 
-  async batch(batch: Batch): Promise<BatchResults> {
-    if (batch.ops.length === 0) return { versions: [], results: [] };
-    const request = { method: 'POST', target: `${this.path}/batch`, body: JSON.stringify({ ops: batch.ops }) };
-    const reply: BatchReply = await (batch.isReadOnly() ? this.transport.read(request) : this.transport.write(request));
-    return {
-      versions: reply.versions.map((version) => version ?? undefined),
-      results: reply.versions.map((_, index) => entryOf(reply.results?.[index])),
-    };
+  async batch(batch: Batch, options: WriteOptions = {}): Promise<BatchResults> {
+    // As the callback of `map`, this gets an index.
+    if (typeof options !== 'number') checkNames(options, ['idempotencyKey']);
+    return batch.send(this.transport, this.path, options);
   }
 
-  /** Iterates over one snapshot. Throws `snapshot_expired` if its node stops, or if it is idle for too long. */
-  async *range(options: RangeOptions = {}): AsyncGenerator<Entry, void> {
-    for await (const page of pages(this.transport, this.path, options)) {
-      for (const body of page.entries) yield new Entry(body);
-    }
+  /** Iterates over one snapshot. Throws `snapshot_expired` if its node stops, or if one entry takes over 50 s. */
+  range(options: IterationOptions = {}): AsyncGenerator<Entry, void> {
+    return iterate(this.transport, this.path, options);
   }
 
   /** Reads one snapshot into memory. Starts over, until the timeout, if the snapshot is lost. */
@@ -107,51 +99,28 @@ export class Client {
    * Runs a function as a serializable transaction, and again after a conflict, until the timeout. So the function
    * should have no other effects. If it throws, nothing is written.
    */
-  async transact<T>(run: (transaction: Transaction) => T | Promise<T>): Promise<T> {
-    const backoff = new Backoff(this.transport.timeoutMs);
-    for (;;) {
-      const transaction = new Transaction(this);
-      const result = Promise.resolve(transaction).then(run);
-      const [{ status }] = await Promise.allSettled([result]);
-      try {
-        await transaction.finish({ commit: status === 'fulfilled' });
-      } catch (error) {
-        if (error instanceof ConditionFailed && (await backoff.wait())) continue;
-        throw error;
-      }
-      return result;
-    }
+  transact<T>(run: (transaction: Transaction) => T | Promise<T>): Promise<T> {
+    return new Runs(this.transport, this.path).finish(run);
   }
 
   /** Takes a lock for `ttlMs`. Throws `lock_busy` if another holder still has it after `waitMs`. */
-  async lock(key: Key, options: { ttlMs: number; waitMs?: number }): Promise<Lock> {
-    checkNames(options, ['ttlMs', 'waitMs']);
-    const { ttlMs, waitMs = 0 } = options;
-    if (typeof waitMs !== 'number' || Number.isNaN(waitMs)) throw new TypeError('waitMs must be a number');
-    if (!(ttlMs > 0)) throw new TypeError('a lock needs a positive ttlMs');
-    const holder = crypto.randomUUID();
-    const backoff = new Backoff(waitMs);
-    for (;;) {
-      // Poll by reading, since the server stores the result of each failed write.
-      if (!(await this.get(key))) {
-        try {
-          const stopwatch = new Stopwatch();
-          const lock = new Lock(this, key, holder, await this.put(key, holder, { ttlMs, ifAbsent: true }));
-          // A retry gets the first attempt's result, even if that lock has expired since.
-          if (stopwatch.elapsedMs() >= ttlMs) await this.transact((transaction) => lock.check(transaction));
-          return lock;
-        } catch (error) {
-          if (!(error instanceof ConditionFailed)) throw error;
-        }
-      }
-      if (backoff.timeLeftMs() === 0) throw new FirnError('lock_busy', `another holder has the lock ${key}`);
-      await backoff.wait();
-    }
+  lock(key: Key, options: LockOptions): Promise<Lock> {
+    return Lock.take(this.transport, this.path, key, options);
+  }
+
+  /** Reads a range into a local copy, which follows the store until it is closed. */
+  async mirror(bounds: Bounds = {}): Promise<Mirror> {
+    checkOptions(bounds, BOUNDS);
+    return Mirror.open(this.transport, this.path, bounds);
   }
 }
 
-function entryOf(body: EntryBody | null | undefined): Entry | undefined {
-  return body ? new Entry(body) : undefined;
+/** Keeps the prototype, since a condition or a bound may be a getter of a class. */
+function withoutKey<T extends WriteOptions>(options: T): T {
+  if (!Object.hasOwn(options, 'idempotencyKey')) return options;
+  const rest = { ...options };
+  delete rest.idempotencyKey;
+  return Object.setPrototypeOf(rest, Object.getPrototypeOf(options));
 }
 
 function pathOf(namespace: string): string {

@@ -1,5 +1,7 @@
 /** The errors of calls. Invalid arguments throw a `TypeError` instead, and nothing is sent. */
 
+const SHOWN_KEY_BYTES = 200;
+
 /** The body of a server's error. */
 export interface Problem {
   code: string;
@@ -13,6 +15,9 @@ export interface Problem {
 
 /** A failed call. Nothing was written, unless this is an {@link OutcomeUnknown}. */
 export class FirnError extends Error {
+  /** After a failed condition: its key, or the first bound of its range. */
+  declare key?: Uint8Array;
+
   constructor(
     /** The server's error code, or one of `unreachable`, `no_response`, `http_error`, `lock_busy` and `lock_lost`. */
     readonly code: string,
@@ -25,7 +30,21 @@ export class FirnError extends Error {
 }
 
 /** A condition did not hold. */
-export class ConditionFailed extends FirnError {}
+export class ConditionFailed extends FirnError {
+  /** @internal */
+  about(key: Uint8Array, what = 'the key'): this {
+    this.key = key;
+    return this.prefixed(`${what} ${JSON.stringify(new TextDecoder().decode(key.subarray(0, SHOWN_KEY_BYTES)))}:`);
+  }
+
+  /** @internal */
+  prefixed(text: string): this {
+    const message = `${text} ${this.message}`;
+    this.stack = this.stack?.replace(this.message, () => message);
+    this.message = message;
+    return this;
+  }
+}
 
 /** No attempt of a write got its result. It may have been applied, or may still be. */
 export class OutcomeUnknown extends FirnError {}
@@ -33,4 +52,8 @@ export class OutcomeUnknown extends FirnError {}
 export function errorOf(problem: Problem): FirnError {
   const kind = problem.code === 'condition_failed' ? ConditionFailed : FirnError;
   return new kind(problem.code, problem.detail, problem);
+}
+
+export function hasCode(error: unknown, codes: string[]): boolean {
+  return error instanceof FirnError && codes.includes(error.code);
 }

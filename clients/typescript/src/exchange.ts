@@ -1,98 +1,198 @@
-/** One request and its response, which fails if the server is silent for too long. */
+/** One request and its response. */
 
 import { errorOf, FirnError, type Problem } from './errors.js';
+import { type Failure, isBadCertificate, type Listener, type Message, type Transfer, type Wire } from './wire.js';
 
-/** The codes with which Node.js reports that it has sent nothing. After any other failure, it may have. */
-const NOT_CONNECTED = /^(ECONNREFUSED|UND_ERR_CONNECT_TIMEOUT|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|LEAF_SIGNATURE/;
-const CONNECTING_CALLS = ['connect', 'getaddrinfo'];
-const FIRST_SERVER_ERROR = 500;
-const LONGEST_TIMER_MS = 2 ** 31 - 1;
+const FIRST_SUCCESS = 200;
+const FIRST_REDIRECT = 300;
+export const FIRST_SERVER_ERROR = 500;
+const STEP_MS = 500;
+const decoder = new TextDecoder();
 
-export class Exchange {
-  /** Whether the silence limit has ended the exchange. */
-  wasSilent = false;
-  private readonly controller = new AbortController();
-  private readonly decoder = new TextDecoder();
-  private reader: ReadableStreamDefaultReader<Uint8Array> | undefined;
+/** Decides how long to wait for the server. It counts steps: a pause of this process says nothing about the server. */
+export interface Timer {
+  readonly stepMs: number;
+  onBytes(): void;
+  /** Returns whether the wait is to go on. */
+  onStep(isConnected: boolean): boolean;
+}
+
+export function fixedTimer(limitMs: number): Timer {
+  let silentMs = 0;
+  return {
+    stepMs: STEP_MS,
+    onBytes() {
+      silentMs = 0;
+    },
+    onStep() {
+      silentMs += STEP_MS;
+      return silentMs < limitMs;
+    },
+  };
+}
+
+class TimedOut extends Error {}
+
+export function hasTimedOut(error: unknown): boolean {
+  return error instanceof FirnError && error.cause instanceof TimedOut;
+}
+
+export function hasBadCertificate(error: FirnError): boolean {
+  return error.cause !== undefined && isBadCertificate(error.cause as Failure);
+}
+
+export class Exchange implements Listener {
+  /** 0 until the headers have arrived. */
+  status = 0;
+  header: (name: string) => string | undefined = () => undefined;
+  mayHaveSent = false;
+  readonly base: string;
+  private pieces: Uint8Array[] = [];
+  private isComplete = false;
+  private wantsAll = false;
+  private error: FirnError | undefined;
+  private wake: (() => void) | undefined;
+  private lineDecoder: { decode(bytes: Uint8Array, options: { stream: boolean }): string } | undefined;
   private unread = '';
+  // It leads to the credentials, so it is hidden from `console.log`.
+  readonly #transfer: Transfer;
 
   constructor(
-    readonly base: string,
-    private readonly silenceLimitMs: number,
-  ) {}
-
-  /** Returns when the headers of a successful response have arrived. */
-  async open(send: typeof fetch, target: string, init: RequestInit): Promise<void> {
-    const { signal } = this.controller;
-    const response = await this.guard(send(this.base + target, { ...init, redirect: 'manual', signal }));
-    this.reader = response.body?.getReader();
-    if (response.ok) return;
-    const problem = await this.json<Problem | undefined>().catch(() => undefined);
-    if (typeof problem?.code === 'string' && typeof problem.detail === 'string') throw errorOf(problem);
-    // A proxy may have forwarded the request before it failed.
-    const code = response.status >= FIRST_SERVER_ERROR ? 'no_response' : 'http_error';
-    throw new FirnError(code, `${this.base} responded with the status ${response.status}`);
+    wire: Wire,
+    message: Message,
+    private readonly timer: Timer,
+  ) {
+    this.base = wire.base;
+    this.#transfer = wire.send(message, this);
   }
 
-  /** Reads the whole body. */
-  async json<T>(): Promise<T> {
-    let text = '';
-    for (let piece = await this.read(); piece !== undefined; piece = await this.read()) text += piece;
-    return this.parse(text);
+  /** Returns when the headers of a successful response have arrived. */
+  async open(): Promise<void> {
+    while (!this.status) await this.wait();
+    if (!this.isSuccess()) await this.finish();
+  }
+
+  /** Waits for the whole response, and throws the error that it reports. */
+  async finish(): Promise<void> {
+    this.wantsAll = true;
+    while (!this.isComplete) await this.wait();
+    if (this.isSuccess()) return;
+    const problem = parse(this.text()) as Problem | undefined;
+    if (typeof problem?.code === 'string' && typeof problem.detail === 'string') throw errorOf(problem);
+    // A proxy may have forwarded the request before it failed.
+    const code = this.status >= FIRST_SERVER_ERROR ? 'no_response' : 'http_error';
+    throw new FirnError(code, `${this.base} responded with the status ${this.status}`);
+  }
+
+  /** Takes what has arrived of the body, in a buffer of its own. */
+  bytes(): Uint8Array {
+    const bytes = new Uint8Array(this.pieces.reduce((length, piece) => length + piece.length, 0));
+    let offset = 0;
+    for (const piece of this.pieces) {
+      bytes.set(piece, offset);
+      offset += piece.length;
+    }
+    this.pieces = [];
+    return bytes;
+  }
+
+  json<T>(text = this.text()): T {
+    const parsed = parse(text);
+    if (parsed === undefined) throw new FirnError('no_response', `the response of ${this.base} is not JSON`);
+    return parsed as T;
   }
 
   /** Reads a line of an endless body. */
   async jsonLine<T>(): Promise<T> {
+    this.lineDecoder ??= new TextDecoder();
     let line = '';
     while (!this.unread.includes('\n')) {
-      const piece = await this.read();
-      if (piece === undefined) throw new FirnError('no_response', `${this.base} ended the stream`);
+      if (this.pieces.length === 0) {
+        if (this.isComplete) throw new FirnError('no_response', `${this.base} ended the stream`);
+        await this.wait();
+      }
       line += this.unread;
-      this.unread = piece;
+      this.unread = this.lineDecoder.decode(this.bytes(), { stream: true });
     }
     const end = this.unread.indexOf('\n');
     line += this.unread.slice(0, end);
     this.unread = this.unread.slice(end + 1);
-    return this.parse(line);
+    return this.json(line);
   }
 
   close(): void {
-    this.controller.abort();
-    this.reader?.cancel().catch(() => undefined);
+    this.onFailure(new Error('closed'));
   }
 
-  private async read(): Promise<string | undefined> {
-    const piece = this.reader && (await this.guard(this.reader.read())).value;
-    return piece && this.decoder.decode(piece, { stream: true });
+  onSent(): void {
+    this.timer.onBytes();
   }
 
-  private parse<T>(text: string): T {
-    try {
-      return JSON.parse(text || '{}') as T;
-    } catch {
-      throw new FirnError('no_response', `the response of ${this.base} is not JSON`);
+  onHead(status: number, header: Exchange['header']): void {
+    this.status = status;
+    this.header = header;
+    this.onProgress();
+  }
+
+  onPiece(piece: Uint8Array): boolean {
+    if (this.error) return false;
+    this.pieces.push(piece);
+    this.onProgress();
+    return this.wantsAll;
+  }
+
+  onEnd(): void {
+    this.isComplete = !this.error;
+    this.wake?.();
+  }
+
+  onFailure(failure: Failure): void {
+    if (this.error || this.isComplete) return;
+    const reason = failure.message || failure.code;
+    this.error = this.mayHaveSent
+      ? new FirnError('no_response', `no response from ${this.base}: ${reason}`)
+      : new FirnError('unreachable', `cannot connect to ${this.base}: ${reason}`);
+    this.error.cause = failure;
+    this.#transfer.abort();
+    this.wake?.();
+  }
+
+  private isSuccess(): boolean {
+    return this.status >= FIRST_SUCCESS && this.status < FIRST_REDIRECT;
+  }
+
+  private text(): string {
+    return decoder.decode(this.pieces.length === 1 ? this.pieces[0] : this.bytes());
+  }
+
+  private onProgress(): void {
+    this.timer.onBytes();
+    if (!this.wantsAll) this.wake?.();
+  }
+
+  private wait(): Promise<void> {
+    if (this.error || this.isComplete) {
+      throw this.error ?? new FirnError('http_error', `${this.base} responded without a status`);
     }
+    return new Promise((resolve) => {
+      const step = () => {
+        if (this.timer.onStep(this.mayHaveSent)) timeout = setTimeout(step, this.timer.stepMs);
+        else this.onFailure(new TimedOut('timed out'));
+      };
+      let timeout = setTimeout(step, this.timer.stepMs);
+      this.wake = () => {
+        clearTimeout(timeout);
+        resolve();
+      };
+      this.#transfer.resume();
+    });
   }
+}
 
-  private async guard<T>(step: Promise<T>): Promise<T> {
-    const giveUp = () => {
-      this.wasSilent = true;
-      this.close();
-    };
-    const timer = setTimeout(giveUp, Math.min(this.silenceLimitMs, LONGEST_TIMER_MS));
-    try {
-      const result = await step;
-      this.controller.signal.throwIfAborted();
-      return result;
-    } catch (error) {
-      const cause = ((error as Error).cause ?? error) as Error & { code?: string; syscall?: string };
-      if (NOT_CONNECTED.test(cause.code ?? '') || CONNECTING_CALLS.includes(cause.syscall ?? '')) {
-        throw new FirnError('unreachable', `cannot connect to ${this.base}: ${cause.message || cause.code}`);
-      }
-      const reason = this.wasSilent ? 'timed out' : cause.message;
-      throw new FirnError('no_response', `no response from ${this.base}: ${reason}`);
-    } finally {
-      clearTimeout(timer);
-    }
+function parse(text: string): unknown {
+  try {
+    return JSON.parse(text || '{}');
+  } catch {
+    return undefined;
   }
 }

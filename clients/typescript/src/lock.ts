@@ -1,46 +1,195 @@
 /**
  * A lock is a key whose value is a random ID of its holder. Its token is the version at which the key was created.
  * The holder is recognized by the value, because a move between shards raises the version.
+ * The holder counts its time from before each write, so it gives the lock up before the store does.
  */
 
-import type { Client } from './client.js';
-import { FirnError } from './errors.js';
+import { Batch } from './batch.js';
+import { ConditionFailed, FirnError } from './errors.js';
+import { get } from './keys.js';
+import { Slots } from './slots.js';
+import { Backoff, Notifier, pauseAfter, Stopwatch } from './time.js';
+import { Runs } from './transact.js';
 import type { Transaction } from './transaction.js';
-import { type Key, toBinary } from './values.js';
+import { Transport } from './transport.js';
+import { checkNames, checkOptions, type Key, toBinary } from './values.js';
 
-/** A lock that was taken. It does not extend itself, and its methods throw `lock_lost` once it has expired. */
+/** Shares of the TTL. The store's clock may run faster than ours. */
+const HELD_SHARE = 0.9;
+const RENEWAL_SHARE = 1 / 3;
+/** Timers stop while the machine sleeps, so a wait looks at the clocks this often. */
+const LONGEST_WAIT_MS = 1000;
+
+export interface LockOptions {
+  ttlMs: number;
+  waitMs?: number;
+  /** Extends the lock in the background, and keeps the process running, until it is released or lost. */
+  renew?: boolean;
+}
+
+/** The time for which the holder can rely on its lock. Once that has ended, it never begins again. */
+class Lease {
+  start = new Stopwatch();
+  readonly changed = new Notifier();
+  private hasEnded = false;
+
+  constructor(public ttlMs: number) {}
+
+  msUntil(share: number): number {
+    const elapsedMs = this.start.elapsedMs();
+    this.hasEnded ||= elapsedMs >= this.ttlMs * HELD_SHARE;
+    return this.hasEnded ? 0 : Math.max(0, this.ttlMs * share - elapsedMs);
+  }
+
+  restart(start: Stopwatch, ttlMs: number): void {
+    if (this.msUntil(HELD_SHARE) === 0) return;
+    this.start = start;
+    this.ttlMs = ttlMs;
+    this.changed.notify();
+  }
+
+  end(): void {
+    this.hasEnded = true;
+    this.changed.notify();
+  }
+
+  async waitUntil(share: number): Promise<void> {
+    while (this.msUntil(share) > 0) await this.changed.wait(Math.min(this.msUntil(share), LONGEST_WAIT_MS));
+  }
+}
+
+/** A lock that was taken. `check`, `extend` and `release` throw `lock_lost` once it has expired. */
 export class Lock {
-  constructor(
-    private readonly client: Client,
+  /** Extensions take turns, so that the lease follows the one that the store has applied last. */
+  private readonly extending = new Slots(1);
+  private ending: Promise<void> | undefined;
+  private controller: AbortController | undefined;
+
+  private constructor(
+    private readonly transport: Transport,
+    private readonly path: string,
     private readonly key: Key,
     private readonly holder: string,
+    private lease: Lease,
     /** The fencing token, which is higher for each later holder of the key. */
     readonly token: number,
   ) {}
 
-  /** Lets a transaction commit only while this lock is held. */
-  async check(transaction: Transaction): Promise<void> {
-    if (transaction.client.path !== this.client.path) {
-      throw new TypeError('the lock and the transaction are in different namespaces');
-    }
-    const entry = await transaction.get(this.key);
-    if (!entry || toBinary(entry.value) !== this.holder) {
-      throw new FirnError('lock_lost', `the lock ${this.key} is no longer held`);
+  /** @internal */
+  static async take(transport: Transport, path: string, key: Key, options: LockOptions): Promise<Lock> {
+    checkNames(options, ['ttlMs', 'waitMs', 'renew']);
+    const { ttlMs, waitMs = 0 } = options;
+    if (typeof waitMs !== 'number' || Number.isNaN(waitMs)) throw new TypeError('waitMs must be a number');
+    if (!(ttlMs > 0)) throw new TypeError('a lock needs a positive ttlMs');
+    const holder = crypto.randomUUID();
+    const batch = new Batch().put(key, holder, { ttlMs, ifAbsent: true });
+    const backoff = new Backoff(waitMs);
+    for (;;) {
+      // Poll by reading, since the server stores the result of each failed write.
+      if (!(await get(transport, path, key))) {
+        try {
+          const lease = new Lease(ttlMs);
+          const { versions } = await batch.send(transport, path, { isUrgent: true });
+          return await new Lock(transport, path, key, holder, lease, versions[0] ?? 0).begin(options);
+        } catch (error) {
+          if (!(error instanceof ConditionFailed)) throw error;
+        }
+      }
+      if (backoff.timeLeftMs() === 0) throw new FirnError('lock_busy', `another holder has the lock ${key}`);
+      await backoff.wait();
     }
   }
 
-  /** Makes the lock expire `ttlMs` from now. */
-  extend(ttlMs: number): Promise<void> {
-    return this.client.transact(async (transaction) => {
-      await this.check(transaction);
-      transaction.put(this.key, this.holder, { ttlMs });
-    });
+  /** Whether the holder can still rely on the lock. This sends no request, and never turns true again. */
+  get isHeld(): boolean {
+    return this.lease.msUntil(HELD_SHARE) > 0;
+  }
+
+  /** Resolves when the lock is lost or released. */
+  get lost(): Promise<void> {
+    this.ending ??= this.lease.waitUntil(HELD_SHARE);
+    return this.ending;
+  }
+
+  /** Is aborted with `lock_lost` when the lock is lost or released. */
+  get signal(): AbortSignal {
+    const abort = () => this.controller?.abort(this.lostError());
+    if (!this.controller) {
+      this.controller = new AbortController();
+      void this.lost.then(abort);
+    }
+    if (!this.isHeld) abort();
+    return this.controller.signal;
+  }
+
+  /** Lets a transaction commit only while this lock is held. */
+  async check(transaction: Transaction): Promise<void> {
+    if (transaction.path !== this.path) throw new TypeError('the lock and the transaction are in different namespaces');
+    const entry = await transaction.get(this.key);
+    if (!entry || toBinary(entry.value) !== this.holder) {
+      this.lease.end();
+      throw this.lostError();
+    }
+    transaction.locks.set(toBinary(this.key), this.holder);
+  }
+
+  /** Makes the lock expire `ttlMs` from now. Later renewals use this TTL. */
+  async extend(ttlMs: number): Promise<void> {
+    checkOptions({ ttlMs }, ['ttlMs']);
+    await this.rewrite(this.transport, ttlMs);
   }
 
   release(): Promise<void> {
-    return this.client.transact(async (transaction) => {
+    this.lease.end();
+    return this.ifHeld(this.transport, (transaction) => transaction.delete(this.key));
+  }
+
+  private async begin({ ttlMs, renew }: LockOptions): Promise<this> {
+    // A retry gets the first attempt's result, even if that lock has expired since.
+    if (this.lease.msUntil(renew ? RENEWAL_SHARE : HELD_SHARE) === 0) {
+      this.lease = new Lease(ttlMs);
+      await this.rewrite(this.transport);
+    }
+    if (renew) void this.renew();
+    return this;
+  }
+
+  private async renew(): Promise<void> {
+    const { lease, transport } = this;
+    for (;;) {
+      await lease.waitUntil(RENEWAL_SHARE);
+      if (!this.isHeld) return;
+      const timeoutMs = Math.min(lease.msUntil(HELD_SHARE), transport.timeoutMs);
+      try {
+        await this.rewrite(new Transport(transport.session, timeoutMs, lease));
+      } catch {
+        if (this.isHeld) await lease.changed.wait(pauseAfter(lease.start.elapsedMs() - lease.ttlMs * RENEWAL_SHARE));
+      }
+    }
+  }
+
+  private async rewrite(transport: Transport, newTtlMs?: number): Promise<void> {
+    await this.extending.acquire(Infinity);
+    try {
+      const ttlMs = newTtlMs ?? this.lease.ttlMs;
+      const start = new Stopwatch();
+      // The store may apply a shorter TTL even if the call fails.
+      if (ttlMs > 0 && ttlMs * HELD_SHARE < this.lease.msUntil(HELD_SHARE)) this.lease.restart(start, ttlMs);
+      await this.ifHeld(transport, (transaction) => transaction.put(this.key, this.holder, { ttlMs }));
+      this.lease.restart(start, ttlMs);
+    } finally {
+      this.extending.release();
+    }
+  }
+
+  private ifHeld(transport: Transport, write: (transaction: Transaction) => void): Promise<void> {
+    return new Runs(transport, this.path, { takesTurns: false }).finish(async (transaction) => {
       await this.check(transaction);
-      transaction.delete(this.key);
+      write(transaction);
     });
+  }
+
+  private lostError(): FirnError {
+    return new FirnError('lock_lost', `the lock ${this.key} is no longer held`);
   }
 }

@@ -1,24 +1,15 @@
-/** Ranges of keys, which are read in pages from one snapshot. */
+/** Ranges of keys, which are read in pages. `path` is that of the namespace. */
 
-import { FirnError } from './errors.js';
-import { Exchange } from './exchange.js';
-import { Backoff, type Transport } from './transport.js';
-import { checkOptions, Entry, type EntryBody, type Key, toBinary } from './values.js';
+import { BOUNDS, type Bounds, filterOf } from './bounds.js';
+import { hasCode } from './errors.js';
+import { Backoff } from './time.js';
+import type { Request, Transport } from './transport.js';
+import { checkOptions, Entry, type EntryBody } from './values.js';
 
 const PAGE_ENTRIES = 1000;
-const FREE_TIMEOUT_MS = 1000;
-/** A URL has up to 64 KiB, and needs room for the namespace and a token. */
-const LONGEST_QUERY = 60_000;
-export const BOUND_KEYS = ['prefix', 'start', 'end'] as const;
-export const BOUNDS = [...BOUND_KEYS, 'includeEnd'];
-
-/** The keys that satisfy all of these. `start` is inclusive, and `end` is exclusive without `includeEnd`. */
-export interface Bounds {
-  prefix?: Key;
-  start?: Key;
-  end?: Key;
-  includeEnd?: boolean;
-}
+/** The server ends a snapshot after 60 seconds without a request. */
+const KEEP_ALIVE_MS = 10_000;
+const OPTIONS = [...BOUNDS, 'reverse', 'keysOnly', 'limit', 'page'];
 
 export interface RangeOptions extends Bounds {
   reverse?: boolean;
@@ -27,6 +18,11 @@ export interface RangeOptions extends Bounds {
   limit?: number;
   /** The most entries of one request. */
   page?: number;
+}
+
+export interface IterationOptions extends RangeOptions {
+  /** With `false`, each page shows its own instant, and nothing expires. */
+  snapshot?: boolean;
 }
 
 /** The entries of a range at one instant. `watchAfter` continues it, and `Batch.checkRange` checks it. */
@@ -44,73 +40,132 @@ interface Page {
   entries: EntryBody[];
   next_cursor: string | null;
   snapshot?: string;
-  watch_token: string;
+  watch_token?: string;
   fingerprint: string;
 }
 
-export function contains({ prefix = '', start = '', end, includeEnd }: Bounds, binaryKey: string): boolean {
-  if (!binaryKey.startsWith(toBinary(prefix)) || binaryKey < toBinary(start)) return false;
-  if (end === undefined) return true;
-  return includeEnd ? binaryKey <= toBinary(end) : binaryKey < toBinary(end);
+/** How a range is read: from a snapshot of its own, from the namespace's snapshot `at`, or from none. */
+interface Reading {
+  snapshot: boolean;
+  at?: string;
+  fingerprints?: boolean;
+  watchToken?: boolean;
+  isUrgent?: boolean;
 }
 
-/** The parameters that ranges and watches share, each after an `&`. */
-export function filterOf(options: Bounds & { keysOnly?: boolean }): string {
-  const escapeByte = (byte: string) => `%${byte.charCodeAt(0).toString(16).padStart(2, '0')}`;
-  let query = '';
-  for (const name of BOUND_KEYS) {
-    const key = options[name];
-    if (key !== undefined) query += `&${name}=${toBinary(key).replace(/\W/g, escapeByte)}`;
-  }
-  if (options.includeEnd) query += '&include_end=true';
-  if (options.keysOnly) query += '&keys_only=true';
-  if (query.length > LONGEST_QUERY) {
-    throw new TypeError(`the bounds take ${query.length} bytes in a URL, of at most ${LONGEST_QUERY}: use shorter ones`);
-  }
-  return query;
-}
+class Pages {
+  isDone = false;
+  private readonly target: string;
+  private readonly size: number;
+  private left: number;
+  private cursor: string | null = null;
+  private snapshot: string | undefined;
+  private requestedAt = 0;
 
-/** Reads the pages of one snapshot. `path` is that of the namespace. */
-export async function* pages(transport: Transport, path: string, options: RangeOptions, extraQuery = '') {
-  checkOptions(options, [...BOUNDS, 'reverse', 'keysOnly', 'limit', 'page']);
-  const size = options.page ?? PAGE_ENTRIES;
-  let left = options.limit ?? Infinity;
-  if (left < 1 || size < 1) throw new TypeError('limit and page must be at least 1');
-  const query = `snapshot=true&reverse=${options.reverse ?? false}${filterOf(options)}${extraQuery}`;
-  let page: Page | undefined;
-  try {
-    do {
-      const target = `${path}/range?${query}&limit=${Math.min(size, left)}`;
-      // The cursor contains a key, which may be too long for a URL.
-      const headers: Record<string, string> = page?.next_cursor ? { 'kv-cursor': page.next_cursor } : {};
-      page = await transport.read<Page>({ method: 'GET', target, headers });
-      left -= page.entries.length;
-      yield page;
-    } while (page.next_cursor !== null && left > 0);
-  } finally {
-    if (page?.snapshot !== undefined) {
-      const exchange = new Exchange(transport.addresses[transport.current], FREE_TIMEOUT_MS);
-      const target = `/v1/snapshots/${encodeURIComponent(page.snapshot)}`;
-      // A snapshot that cannot be freed expires.
-      await transport.open(exchange, { method: 'DELETE', target }).catch(() => undefined);
+  constructor(
+    private readonly transport: Transport,
+    path: string,
+    options: RangeOptions,
+    private readonly reading: Reading,
+  ) {
+    this.size = options.page ?? PAGE_ENTRIES;
+    this.left = options.limit ?? Infinity;
+    if (this.left < 1 || this.size < 1) throw new TypeError('limit and page must be at least 1');
+    this.target = `${path}/range?reverse=${options.reverse ?? false}${filterOf(options)}`;
+    if (reading.fingerprints) this.target += '&fingerprint=true';
+    if (reading.at) this.target += `&at=${encodeURIComponent(reading.at)}`;
+  }
+
+  async next(): Promise<Page> {
+    const page = await this.readPage();
+    this.cursor = page.next_cursor;
+    this.snapshot = page.snapshot;
+    this.left -= page.entries.length;
+    this.isDone = this.cursor === null || this.left <= 0;
+    return page;
+  }
+
+  /** Whether `keepAlive` is due. There is no timer, so that a forgotten iterator holds nothing for long. */
+  isIdle(): boolean {
+    return this.snapshot !== undefined && !this.isDone && performance.now() - this.requestedAt >= KEEP_ALIVE_MS;
+  }
+
+  keepAlive(): Promise<void> {
+    return this.transport.hint(this.request('snapshot=true&count_only=true&limit=1'));
+  }
+
+  async close(): Promise<void> {
+    if (this.snapshot !== undefined) await freeSnapshot(this.transport, this.snapshot);
+  }
+
+  private async readPage(): Promise<Page> {
+    const limit = Math.min(this.size, this.left);
+    if (!this.reading.snapshot) return this.transport.read(this.request(`limit=${limit}`));
+    if (limit === this.left && !this.cursor && !this.reading.watchToken) {
+      // One page is consistent by itself, but large values can cut it short.
+      const page = await this.transport.read<Page>(this.request(`limit=${limit}`));
+      if (page.entries.length === limit || page.next_cursor === null) return page;
     }
+    const request = this.request(`snapshot=true&limit=${limit}`);
+    request.opensSnapshot = !this.cursor;
+    const preferences = this.reading.watchToken ? [] : ['no-watch-token'];
+    if (limit === this.left) preferences.push('last-page');
+    if (preferences.length > 0) request.headers = { ...request.headers, prefer: preferences.join(', ') };
+    return this.transport.read(request);
+  }
+
+  private request(query: string): Request {
+    this.requestedAt = performance.now();
+    // The cursor contains a key, which may be too long for a URL.
+    const headers = this.cursor ? { 'kv-cursor': this.cursor } : undefined;
+    const isUrgent = this.reading.isUrgent || this.snapshot !== undefined;
+    return { method: 'GET', target: `${this.target}&${query}`, headers, isUrgent };
   }
 }
 
-export async function readRange(transport: Transport, path: string, options: RangeOptions): Promise<Snapshot> {
+/** If this fails, the snapshot expires. */
+export function freeSnapshot(transport: Transport, snapshot: string): Promise<void> {
+  return transport.hint({ method: 'DELETE', target: `/v1/snapshots/${encodeURIComponent(snapshot)}`, isUrgent: true });
+}
+
+export async function* iterate(transport: Transport, path: string, options: IterationOptions) {
+  checkOptions(options, [...OPTIONS, 'snapshot']);
+  const pages = new Pages(transport, path, options, { snapshot: options.snapshot !== false });
+  try {
+    while (!pages.isDone) {
+      for (const body of (await pages.next()).entries) {
+        if (pages.isIdle()) await pages.keepAlive();
+        yield new Entry(body);
+      }
+    }
+  } finally {
+    await pages.close();
+  }
+}
+
+export async function readRange(
+  transport: Transport,
+  path: string,
+  options: RangeOptions,
+  reading: Reading = { snapshot: true, fingerprints: true, watchToken: true },
+): Promise<Snapshot> {
+  checkOptions(options, OPTIONS);
   const backoff = new Backoff(transport.timeoutMs);
   for (;;) {
     const snapshot: Snapshot = { entries: [], watchToken: '', fingerprints: [], path, options: { ...options } };
+    const pages = new Pages(transport, path, options, reading);
     try {
-      for await (const page of pages(transport, path, options, '&fingerprint=true')) {
+      while (!pages.isDone) {
+        const page = await pages.next();
         for (const body of page.entries) snapshot.entries.push(new Entry(body));
         snapshot.fingerprints.push(page.fingerprint);
-        snapshot.watchToken = page.watch_token;
+        snapshot.watchToken = page.watch_token ?? '';
       }
       return snapshot;
     } catch (error) {
-      const isLost = error instanceof FirnError && error.code === 'snapshot_expired';
-      if (!isLost || !(await backoff.wait())) throw error;
+      if (!hasCode(error, ['snapshot_expired']) || reading.at || !(await backoff.wait())) throw error;
+    } finally {
+      await pages.close();
     }
   }
 }

@@ -1,15 +1,22 @@
 /**
- * Optimistic transactions. The server holds nothing for them.
+ * One run of an optimistic transaction.
  *
  * A transaction records what it reads, and buffers what it writes. It commits as one batch, whose conditions are the
  * versions and the range fingerprints that it has read. Before that, its reads may contradict each other, and therefore
- * even a result without writes, or an exception, is validated.
+ * even a result without writes, or an exception, is validated, unless the run has read a snapshot.
  */
 
 import { Batch } from './batch.js';
-import type { Client } from './client.js';
-import { contains, type RangeOptions, type Snapshot } from './range.js';
+import { contains } from './bounds.js';
+import { ConditionFailed, type FirnError, hasCode } from './errors.js';
+import { get, type Source } from './keys.js';
+import { type RangeOptions, readRange, type Snapshot } from './range.js';
+import type { Backoff } from './time.js';
+import type { Transport } from './transport.js';
+import { Ticket } from './turns.js';
 import { checkOptions, Entry, fromBinary, type Key, member, toBinary, type Value } from './values.js';
+
+const SNAPSHOT_LOST = ['snapshot_expired', 'unknown_parameter'];
 
 interface Put {
   value: Value;
@@ -19,22 +26,31 @@ interface Put {
 /** One run of the function of `transact`. Reads see its own writes, with version 0 and no expiry time. */
 export class Transaction {
   /** @internal */
-  readonly client: Client;
+  readonly path: string;
+  /** @internal The holder of each lock that was checked. */
+  readonly locks = new Map<string, string>();
+  /** @internal The error that has cost this run its snapshot. The function may have caught it. */
+  voidedBy: FirnError | undefined;
+  private readonly transport: Transport;
+  private readonly source: Source;
   private readonly reads = new Map<string, Entry | undefined>();
   private readonly ranges: Snapshot[] = [];
   private readonly writes = new Map<string, Put | undefined>();
   private hasEnded = false;
 
   /** @internal */
-  constructor(client: Client) {
-    this.client = client;
+  constructor(transport: Transport, path: string, source: Source) {
+    this.transport = transport;
+    this.path = path;
+    this.source = source;
   }
 
   async get(key: Key): Promise<Entry | undefined> {
+    this.requireRunning();
     const binary = toBinary(key);
     if (this.writes.has(binary)) return ownEntry(binary, this.writes.get(binary));
     if (!this.reads.has(binary)) {
-      const entry = await this.client.get(key);
+      const entry = await this.read(get(this.transport, this.path, key, this.source));
       // A concurrent read of the key may have finished first.
       if (!this.reads.has(binary)) this.reads.set(binary, entry);
     }
@@ -43,10 +59,12 @@ export class Transaction {
 
   /** Reads a range. A key that is added to the part that was read is a conflict too. */
   async range(options: RangeOptions = {}): Promise<Entry[]> {
+    this.requireRunning();
     const own = [...this.writes].filter(([key]) => contains(options, key));
     const stored = { ...options };
     if (stored.limit) stored.limit += own.filter(([, put]) => put === undefined).length;
-    const snapshot = await this.client.readRange(stored);
+    const reading = { ...this.source, snapshot: !this.source.at, fingerprints: true };
+    const snapshot = await this.read(readRange(this.transport, this.path, stored, reading));
     this.ranges.push(snapshot);
     const merged = new Map<string, Entry | undefined>(snapshot.entries.map((entry) => [toBinary(entry.key), entry]));
     for (const [key, put] of own) merged.set(key, ownEntry(key, put, options));
@@ -65,17 +83,73 @@ export class Transaction {
     this.write(key, undefined);
   }
 
-  private write(key: Key, put: Put | undefined): void {
-    if (this.hasEnded) throw new TypeError('the transaction has ended: write before its function returns');
-    this.writes.set(toBinary(key), put);
+  /** @internal */
+  end({ keepsWrites }: { keepsWrites: boolean }): void {
+    this.hasEnded = true;
+    if (!keepsWrites) this.writes.clear();
+  }
+
+  /** @internal */
+  hasWrites(): boolean {
+    return this.writes.size > 0;
+  }
+
+  /** @internal */
+  isUnused(): boolean {
+    return this.reads.size + this.ranges.length + this.writes.size === 0;
+  }
+
+  /** @internal */
+  ticket(): Ticket {
+    const ranges = this.ranges.map((snapshot) => snapshot.options);
+    return new Ticket(this.path, new Set(this.reads.keys()), ranges, [...this.writes.keys()]);
   }
 
   /** @internal Throws `ConditionFailed` after a conflict. */
-  async finish({ commit }: { commit: boolean }): Promise<void> {
-    this.hasEnded = true;
-    if (!commit) this.writes.clear();
+  async commit(time: Backoff, claim?: string): Promise<void> {
     // One read comes from one snapshot.
-    if (this.writes.size === 0 && this.reads.size + this.ranges.length <= 1) return;
+    if (!this.hasWrites() && (this.source.at || this.reads.size + this.ranges.length <= 1)) return;
+    for (;;) {
+      try {
+        await this.batch().send(this.transport, this.path, { isUrgent: true, claim });
+        return;
+      } catch (error) {
+        if (!(error instanceof ConditionFailed && error.key && (await this.followRenewal(error.key)))) throw error;
+        if (time.timeLeftMs() === 0) this.locks.delete(toBinary(error.key));
+      }
+    }
+  }
+
+  /** Returns whether the conflict was only the renewal of a lock, and then expects its new version. */
+  private async followRenewal(key: Key): Promise<boolean> {
+    const binary = toBinary(key);
+    if (!this.locks.has(binary)) return false;
+    const entry = await get(this.transport, this.path, key, { isUrgent: true });
+    if (!entry || entry.version === this.reads.get(binary)?.version) return false;
+    if (toBinary(entry.value) !== this.locks.get(binary)) return false;
+    this.reads.set(binary, entry);
+    return true;
+  }
+
+  private async read<T>(reading: Promise<T>): Promise<T> {
+    try {
+      return await reading;
+    } catch (error) {
+      if (this.source.at && hasCode(error, SNAPSHOT_LOST) && !this.hasEnded) this.voidedBy = error as FirnError;
+      throw error;
+    }
+  }
+
+  private write(key: Key, put: Put | undefined): void {
+    this.requireRunning();
+    this.writes.set(toBinary(key), put);
+  }
+
+  private requireRunning(): void {
+    if (this.hasEnded) throw new TypeError('the transaction has ended: read and write before its function returns');
+  }
+
+  private batch(): Batch {
     const batch = new Batch();
     for (const [key, entry] of this.reads) {
       batch.check(fromBinary(key), entry ? { ifVersion: entry.version } : { ifAbsent: true });
@@ -85,7 +159,7 @@ export class Transaction {
       if (put) batch.put(fromBinary(key), put.value, { ttlMs: put.ttlMs });
       else batch.delete(fromBinary(key));
     }
-    await this.client.batch(batch);
+    return batch;
   }
 }
 

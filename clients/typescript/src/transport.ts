@@ -6,216 +6,190 @@
  * a query parameter: a server that knows no keys refuses that, but would ignore the header.
  */
 
-import { FirnError, OutcomeUnknown } from './errors.js';
-import { Exchange } from './exchange.js';
-import { checkNames, toBase64 } from './values.js';
+import { FirnError, hasCode, OutcomeUnknown } from './errors.js';
+import { hasTimedOut } from './exchange.js';
+import { Attempts, IN_DOUBT } from './retry.js';
+import type { Session } from './session.js';
+import { Silence } from './silence.js';
+import type { Slots } from './slots.js';
+import { sleep, Stopwatch } from './time.js';
+import type { Message } from './wire.js';
 
-const DEFAULT_TIMEOUT_MS = 30_000;
-/** How long one of several addresses may be silent. It doubles with each silent attempt: the request may be slow. */
-const SILENCE_LIMIT_MS = 3_000;
+const SHORTEST_SILENCE_LIMIT_MS = 500;
+const LONGEST_SILENCE_LIMIT_MS = 3_000;
+const HINT_TIMEOUT_MS = 1_000;
 /** How long a write with an unknown outcome is repeated, whatever the timeout. The server remembers it far longer. */
 const REPEAT_LIMIT_MS = 120_000;
 /** How long writes go without a key after the store has refused one. It may be upgraded meanwhile. */
 const KEYLESS_PERIOD_MS = 10_000;
-/** A call fails early after this many rounds in which no address accepts a connection. */
-const UNREACHABLE_ROUNDS = 5;
-const FIRST_BACKOFF_MS = 10;
-const LONGEST_BACKOFF_MS = 500;
+/** A call that has waited for this share of its time is not sent. Its outcome would probably be unknown. */
+const QUEUE_SHARE = 0.95;
 
-const IN_DOUBT = ['no_response', 'outcome_unknown', 'deadline_exceeded'];
-const BUSY = ['overloaded', 'too_many_connections'];
-const FAIL_OVER = [...IN_DOUBT, ...BUSY, 'unreachable', 'shutting_down', 'no_leader', 'not_leader', 'wrong_shard'];
-const WAIT = ['rate_limited', 'key_locked'];
-const ONLY_ELSEWHERE = ['log_poisoned', 'version_too_old'];
 const KEY_REFUSED = ['unknown_parameter', 'unsupported'];
 const STORED_RESULTS = ['condition_failed', 'wrong_type', 'invalid_argument'];
+const ONLY_SOME_KEYS = ['no_leader', 'key_locked'];
 
-export interface Settings {
-  /** For each call with its retries. Default: 30 seconds. */
-  timeoutMs?: number;
-  user?: string;
-  password?: string;
-  token?: string;
-  /** Replaces the global `fetch`, for example to present a client certificate. */
-  fetch?: typeof fetch;
+export interface Request extends Message {
+  /** The result is the finished `Exchange`, and not its JSON. */
+  isRaw?: boolean;
+  /** It continues a snapshot or a transaction, and so precedes the calls that wait to begin. */
+  isUrgent?: boolean;
+  opensSnapshot?: boolean;
 }
 
-export interface Request {
-  method: string;
-  target: string;
-  body?: string;
-  headers?: Record<string, string>;
+export function post(target: string, body: object, isUrgent = false): Request {
+  const headers = { 'content-type': 'application/json' };
+  return { method: 'POST', target, body: JSON.stringify(body), headers, isUrgent };
 }
 
-/** Uses two clocks: the monotonic one stops while the machine sleeps, and the wall clock may be set back. */
-export class Stopwatch {
-  private readonly monotonic = performance.now();
-  private readonly wall = Date.now();
-
-  elapsedMs(): number {
-    return Math.max(performance.now() - this.monotonic, Date.now() - this.wall);
-  }
-}
-
-/** Waits that double up to a limit, until a deadline. */
-export class Backoff {
-  private readonly deadline: number;
-  private nextMs = FIRST_BACKOFF_MS;
-
-  constructor(timeoutMs: number) {
-    this.deadline = performance.now() + timeoutMs;
-  }
-
-  timeLeftMs(): number {
-    return Math.max(0, this.deadline - performance.now());
-  }
-
-  /** Returns whether there is time for another attempt. */
-  async wait(atLeastMs = 0): Promise<boolean> {
-    const waitMs = Math.max(this.nextMs, atLeastMs) * (1 + Math.random() / 2);
-    const leftMs = this.timeLeftMs();
-    this.nextMs = Math.min(this.nextMs * 2, LONGEST_BACKOFF_MS);
-    await new Promise((resolve) => setTimeout(resolve, Math.min(waitMs, leftMs)));
-    return waitMs < leftMs;
-  }
-}
-
-/** The addresses of one store. All calls use `current` until it fails. */
+/** The way to one store. */
 export class Transport {
-  readonly addresses: string[];
-  readonly timeoutMs: number;
-  current = 0;
-  private readonly fetch: typeof fetch;
-  private keylessUntil = 0;
-  // Hidden from `console.log`.
-  readonly #headers: Record<string, string>;
-
-  constructor(addresses: string | readonly string[], settings: Settings) {
-    checkNames(settings, ['timeoutMs', 'user', 'password', 'token', 'fetch']);
-    const listed = typeof addresses === 'string' ? addresses : addresses.join(',');
-    if (listed.includes('@')) throw new TypeError('an address cannot contain credentials: pass user and password');
-    this.addresses = listed.split(',').map((address) => baseOf(address.trim()));
-    if (new Set(this.addresses.map((address) => address.startsWith('https:'))).size > 1) {
-      throw new TypeError('for TLS, begin each address with https://');
-    }
-    this.timeoutMs = settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
-    if (typeof this.timeoutMs !== 'number' || !(this.timeoutMs > 0)) {
-      throw new TypeError('timeoutMs must be a number above 0');
-    }
-    this.fetch = settings.fetch ?? fetch;
-    this.#headers = authorization(settings);
-  }
-
-  /** Sends a request that is safe to repeat, and returns the JSON of its reply. */
-  async read<T>(request: Request): Promise<T> {
-    const attempts = new Attempts(this, this.current);
-    for (;;) {
-      try {
-        return await attempts.send<T>(request, { isRepeatable: true });
-      } catch (error) {
-        if (!(await attempts.prepareRetry(error, { isPatient: false }))) throw error;
-      }
-    }
-  }
-
-  /** Sends a request, which has no query, so that it is applied at most once. */
-  async write<T>(request: Request): Promise<T> {
-    const attempts = new Attempts(this, this.current);
-    const keyed = { ...request, target: `${request.target}?idempotency_key=${crypto.randomUUID()}` };
-    const stopwatch = new Stopwatch();
-    const hadKey = performance.now() >= this.keylessUntil;
-    let hasKey = hadKey;
-    let inDoubt = false;
-    for (;;) {
-      try {
-        const reply = await attempts.send<T>(hasKey ? keyed : request, { isRepeatable: hasKey });
-        if (hadKey && !hasKey) this.keylessUntil = performance.now() + KEYLESS_PERIOD_MS;
-        return reply;
-      } catch (error) {
-        if (!(error instanceof FirnError)) throw error;
-        if (hasKey && !inDoubt && KEY_REFUSED.includes(error.code)) {
-          hasKey = false;
-          continue;
-        }
-        inDoubt ||= IN_DOUBT.includes(error.code);
-        const mayHelp = await attempts.prepareRetry(error, { isPatient: inDoubt });
-        const hasFreshKey = hasKey && stopwatch.elapsedMs() < REPEAT_LIMIT_MS;
-        if (mayHelp && (hasFreshKey || !inDoubt)) continue;
-        if (!inDoubt || STORED_RESULTS.includes(error.code)) throw error;
-        throw new OutcomeUnknown('outcome_unknown', `the write may have been applied: ${error.message}`);
-      }
-    }
-  }
-
-  /** Sends a request once. */
-  open(exchange: Exchange, { method, target, body, headers }: Request): Promise<void> {
-    const type = body === undefined ? undefined : { 'content-type': 'application/json' };
-    return exchange.open(this.fetch, target, { method, body, headers: { ...this.#headers, ...type, ...headers } });
-  }
-}
-
-/** Chooses the address and the time of each attempt of one call. */
-export class Attempts {
-  private readonly backoff: Backoff;
-  private readonly codes: string[] = [];
-  private silenceLimitMs: number;
+  readonly silenceLimitMs: number;
 
   constructor(
-    private readonly transport: Transport,
-    public address: number,
+    readonly session: Session,
+    readonly timeoutMs = session.timeoutMs,
+    /** The renewal of a lock waits for no other call, and leaves a silent node before this TTL ends. */
+    readonly renewal?: { ttlMs: number },
   ) {
-    this.backoff = new Backoff(transport.timeoutMs);
-    this.silenceLimitMs = Math.min(SILENCE_LIMIT_MS, transport.timeoutMs / 3);
+    const wantedMs = Math.min(session.timeoutMs / 3, (renewal?.ttlMs ?? Infinity) / 6);
+    this.silenceLimitMs = Math.max(SHORTEST_SILENCE_LIMIT_MS, Math.min(wantedMs, LONGEST_SILENCE_LIMIT_MS));
   }
 
-  async send<T>(request: Request, { isRepeatable }: { isRepeatable: boolean }): Promise<T> {
-    const { addresses } = this.transport;
-    let limitMs = this.backoff.timeLeftMs();
-    if (isRepeatable && addresses.length > 1) limitMs = Math.min(limitMs, this.silenceLimitMs);
-    const exchange = new Exchange(addresses[this.address], limitMs);
+  /** Sends a request that is safe to repeat. */
+  read<T>(request: Request, mostAttempts = Infinity): Promise<T> {
+    const call = new Call(this, request, this.timeoutMs);
+    return call.run(async () => {
+      for (let attempt = 1; ; attempt++) {
+        try {
+          return await call.send<T>(request, { isRepeatable: true });
+        } catch (error) {
+          if (attempt === mostAttempts || !(await call.prepareRetry(error))) throw error;
+        }
+      }
+    });
+  }
+
+  /** Makes one short attempt of a request that may fail. */
+  async hint(request: Request): Promise<void> {
+    const call = new Call(this, request, HINT_TIMEOUT_MS);
+    await call.run(() => call.send(request, { isRepeatable: false })).catch(() => undefined);
+  }
+
+  /** Sends a request so that it is applied at most once. It never goes without the caller's own key. */
+  write<T>(request: Request, ownKey?: string): Promise<T> {
+    const { route } = this.session;
+    const key = ownKey === undefined ? crypto.randomUUID() : encodeKey(ownKey);
+    const separator = request.target.includes('?') ? '&' : '?';
+    const keyed = { ...request, target: `${request.target}${separator}idempotency_key=${key}` };
+    const call = new Call(this, request, this.timeoutMs);
+    return call.run(async () => {
+      const stopwatch = new Stopwatch();
+      const hadKey = ownKey !== undefined || performance.now() >= route.keylessUntil;
+      let hasKey = hadKey;
+      let inDoubt = false;
+      for (;;) {
+        try {
+          const reply = await call.send<T>(hasKey ? keyed : request, { isRepeatable: hasKey });
+          if (hadKey && !hasKey) route.keylessUntil = performance.now() + KEYLESS_PERIOD_MS;
+          return reply;
+        } catch (error) {
+          if (!(error instanceof FirnError)) throw error;
+          if (hasKey && ownKey === undefined && !inDoubt && KEY_REFUSED.includes(error.code)) {
+            hasKey = false;
+            continue;
+          }
+          inDoubt ||= IN_DOUBT.includes(error.code);
+          const mayHelp = await call.prepareRetry(error);
+          const hasFreshKey = hasKey && stopwatch.elapsedMs() < REPEAT_LIMIT_MS;
+          if (mayHelp && (hasFreshKey || !inDoubt)) continue;
+          if (!inDoubt || STORED_RESULTS.includes(error.code)) throw error;
+          throw new OutcomeUnknown('outcome_unknown', `the write may have been applied: ${error.message}`);
+        }
+      }
+    });
+  }
+}
+
+/** Holds a slot through its attempts, so that a busy store gets fewer requests. */
+class Call {
+  private readonly session: Session;
+  private readonly slots: Slots;
+  private readonly attempts: Attempts;
+  private hasSlot = false;
+  private sentAt = 0;
+
+  constructor(
+    { session, renewal, silenceLimitMs }: Transport,
+    private readonly request: Request,
+    timeoutMs: number,
+  ) {
+    this.session = session;
+    this.slots = renewal ? session.renewalSlots : session.slots;
+    this.attempts = new Attempts(session.route, renewal ? undefined : session.budget, timeoutMs, silenceLimitMs);
+  }
+
+  async run<T>(work: () => Promise<T>): Promise<T> {
+    this.hasSlot = this.slots.tryAcquire() || (await this.acquire());
+    if (!this.hasSlot) {
+      const detail = 'all connections were busy until the timeout, and nothing was sent';
+      throw new FirnError('unreachable', `${detail}: make fewer calls at once, or raise timeoutMs or connections`);
+    }
+    this.attempts.address = this.session.route.current;
     try {
-      await this.transport.open(exchange, request);
-      return await exchange.json<T>();
+      return await work();
     } finally {
-      if (exchange.wasSilent) this.silenceLimitMs *= 2;
+      this.release();
     }
   }
 
-  /** Returns whether another attempt may help. A patient call waits even for a store that is wholly down. */
-  async prepareRetry(error: unknown, { isPatient }: { isPatient: boolean }): Promise<boolean> {
-    if (!(error instanceof FirnError)) return false;
-    const { code, problem } = error;
-    if (WAIT.includes(code)) return this.backoff.wait(problem?.retry_after_ms);
-    if (!FAIL_OVER.includes(code) && !ONLY_ELSEWHERE.includes(code)) return false;
-    const count = this.transport.addresses.length;
-    const following = (this.address + 1) % count;
-    if (this.transport.current === this.address) this.transport.current = following;
-    this.address = following;
-    const failures = this.codes.push(code);
-    const alike = this.codes.filter((other) => other === code).length;
-    if (ONLY_ELSEWHERE.includes(code) && alike >= count) return false;
-    const isDown = code === 'unreachable' && alike === failures && failures >= UNREACHABLE_ROUNDS * count;
-    if (isDown && !isPatient) return false;
-    if (failures % count === 0) return this.backoff.wait(problem?.retry_after_ms);
-    return this.backoff.timeLeftMs() > 0;
+  /** Makes one attempt. */
+  async send<T>(request: Request, { isRepeatable }: { isRepeatable: boolean }): Promise<T> {
+    const { session, attempts } = this;
+    this.sentAt = performance.now();
+    session.lastAttempt++;
+    const silence = new Silence(session.probers[attempts.address], session.lastAttempt, attempts, isRepeatable);
+    const exchange = session.send(attempts.address, request, silence, session.lastAttempt);
+    try {
+      await exchange.finish();
+      session.budget.reward();
+      return request.isRaw ? (exchange as T) : exchange.json<T>();
+    } catch (error) {
+      // They may lead to the same frozen node.
+      if (hasTimedOut(error)) session.wires[attempts.address].closeIdle?.();
+      throw error;
+    } finally {
+      silence.stop();
+      if (exchange.status) session.route.hasHadReply = true;
+    }
+  }
+
+  /** Returns whether another attempt may help. */
+  async prepareRetry(error: unknown): Promise<boolean> {
+    const pauseMs = this.attempts.planRetry(error, performance.now() - this.sentAt);
+    if (pauseMs === undefined) return false;
+    if (pauseMs > 0) {
+      // Let calls to other keys pass, and those that will free a snapshot.
+      if (hasCode(error, ONLY_SOME_KEYS) || this.request.opensSnapshot) this.release();
+      await sleep(pauseMs);
+    }
+    this.hasSlot ||= await this.acquire();
+    return this.hasSlot && this.attempts.timeLeftMs() > 0;
+  }
+
+  private acquire(): Promise<boolean> {
+    return this.slots.acquire(this.attempts.timeLeftMs() * QUEUE_SHARE, this.request.isUrgent);
+  }
+
+  private release(): void {
+    if (this.hasSlot) this.slots.release();
+    this.hasSlot = false;
   }
 }
 
-function baseOf(address: string): string {
-  const text = address.includes('://') ? address : `http://${address}`;
-  // A bare port would be parsed as an IPv4 address.
-  const url = URL.canParse(text) && !/^\d+$/.test(address) ? new URL(text) : undefined;
-  if (!url || !['http:', 'https:'].includes(url.protocol) || url.href !== `${url.origin}/`) {
-    throw new TypeError(`"${address}" is not an address: use host:port, http://host:port or https://host:port`);
+function encodeKey(key: string): string {
+  if (typeof key !== 'string' || !/^[ -~]{1,255}$/.test(key)) {
+    throw new TypeError('idempotencyKey must be a string of 1 to 255 printable ASCII characters');
   }
-  return url.origin;
-}
-
-function authorization({ user, password, token }: Settings): Record<string, string> {
-  if (token !== undefined) {
-    if (!/^[ -~]+$/.test(token.trim())) throw new TypeError('the token is empty or contains invalid characters');
-    return { authorization: `Bearer ${token.trim()}` };
-  }
-  if (user === undefined && password === undefined) return {};
-  return { authorization: `Basic ${toBase64(`${user ?? 'default'}:${password ?? ''}`)}` };
+  return encodeURIComponent(key);
 }

@@ -4,6 +4,7 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 /** A function takes only so many arguments. */
 const CHUNK_BYTES = 8192;
+const PRINTABLE_ASCII = /^[ -~]*$/;
 const LONE_SURROGATE = /\p{Surrogate}/u;
 
 /** A value that is stored as a JSON document. */
@@ -45,9 +46,9 @@ export class Entry {
   readonly expiresAtMs: number | undefined;
 
   /** @internal */
-  constructor(body: EntryBody) {
-    this.key = readMember(body.key, body.key_b64);
-    this.value = readMember(body.value, body.value_b64);
+  constructor(body: EntryBody, key?: Uint8Array, value?: Uint8Array) {
+    this.key = key ?? readMember(body.key, body.key_b64);
+    this.value = value ?? readMember(body.value, body.value_b64);
     this.version = body.version ?? 0;
     this.type = body.type === 'ReJSON-RL' ? 'json' : (body.type ?? 'string');
     this.expiresAtMs = body.expires_at_ms;
@@ -67,14 +68,24 @@ export class Entry {
   }
 }
 
-/** One character for each byte. Such strings sort like the server's keys, and can be the keys of a `Map`. */
-export function toBinary(key: Key): string {
+export function entryOf(body: EntryBody | null | undefined): Entry | undefined {
+  return body ? new Entry(body) : undefined;
+}
+
+export function toBytes(key: Key): Uint8Array {
   // Encoding would turn different keys into the same one.
   if (typeof key === 'string' && LONE_SURROGATE.test(key)) {
     throw new TypeError('the string has half of a surrogate pair: for other bytes than UTF-8, pass a Uint8Array');
   }
   const bytes = typeof key === 'string' ? encoder.encode(key) : key;
   if (!(bytes instanceof Uint8Array)) throw new TypeError('expected a string, a Uint8Array or Json');
+  return bytes;
+}
+
+/** One character for each byte. Such strings sort like the server's keys, and can be the keys of a `Map`. */
+export function toBinary(key: Key): string {
+  if (typeof key === 'string' && PRINTABLE_ASCII.test(key)) return key;
+  const bytes = toBytes(key);
   let binary = '';
   for (let start = 0; start < bytes.length; start += CHUNK_BYTES) {
     binary += Reflect.apply(String.fromCharCode, undefined, bytes.subarray(start, start + CHUNK_BYTES));

@@ -1,9 +1,11 @@
 /** A watch that resumes. Its token always stands directly after the last event that it has returned. */
 
+import { type Bounds, filterOf } from './bounds.js';
 import { errorOf, FirnError, type Problem } from './errors.js';
-import { Exchange } from './exchange.js';
-import { type Bounds, filterOf } from './range.js';
-import { Attempts, type Transport } from './transport.js';
+import { type Exchange, fixedTimer } from './exchange.js';
+import { Attempts } from './retry.js';
+import { sleep } from './time.js';
+import type { Transport } from './transport.js';
 import { Entry, type EntryBody, readMember } from './values.js';
 
 const HEARTBEAT = '1s';
@@ -16,7 +18,7 @@ export interface WatchOptions extends Bounds {
   token?: string;
 }
 
-interface Line extends EntryBody {
+export interface Line extends EntryBody {
   op?: (typeof OPS)[number];
   start?: string;
   start_b64?: string;
@@ -24,6 +26,7 @@ interface Line extends EntryBody {
   to_b64?: string;
   more?: boolean;
   progress?: number;
+  time_ms?: number;
   token?: string;
   unreachable_shards?: number[];
   end?: boolean;
@@ -50,16 +53,24 @@ export class WatchEvent extends Entry {
   }
 }
 
+export function eventOf(line: Line): WatchEvent | undefined {
+  return line.op && OPS.includes(line.op) ? new WatchEvent(line.op, line) : undefined;
+}
+
 /** An endless iterator over changes, each once. It fails if no node serves it for the client's timeout. */
 export class Watch implements AsyncIterableIterator<WatchEvent> {
   /** Where a new watch of the same keys can continue. */
   token: string;
   /** The changes of these shards follow when they return. */
   unreachableShards: number[] = [];
+  /** @internal */
+  exchange: Exchange | undefined;
+  /** @internal Whether this connection's heartbeats report the store's time. */
+  hasTime = false;
   private readonly transport: Transport;
   private readonly target: string;
   private address: number;
-  private exchange: Exchange | undefined;
+  private readonly headers: Record<string, string> = {};
   private isClosed = false;
   /** Overlapping calls of `next` take turns. */
   private previous: Promise<unknown> = Promise.resolve();
@@ -68,13 +79,20 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     this.token = options.token ?? '';
     this.transport = transport;
     this.target = `${path}/watch?heartbeat=${HEARTBEAT}${filterOf(options)}`;
-    this.address = transport.current;
+    this.address = transport.session.route.current;
   }
 
   /** @internal */
   static async open(transport: Transport, path: string, options: WatchOptions): Promise<Watch> {
     const watch = new Watch(transport, path, options);
     await watch.advance({ hasBegun: false });
+    return watch;
+  }
+
+  /** @internal It connects at the first `advance`. */
+  static withTime(transport: Transport, path: string, options: WatchOptions): Watch {
+    const watch = new Watch(transport, path, options);
+    watch.headers.prefer = 'time';
     return watch;
   }
 
@@ -103,46 +121,68 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
   private async nextEvent(): Promise<IteratorResult<WatchEvent, undefined>> {
     while (!this.isClosed) {
       const line = await this.advance({ hasBegun: true });
-      if (line.op && OPS.includes(line.op)) return { done: false, value: new WatchEvent(line.op, line) };
+      this.movePast(line);
+      const event = eventOf(line);
+      if (event) return { done: false, value: event };
     }
     return { done: true, value: undefined };
   }
 
-  /** Connects if necessary. Once the watch has begun, also reads a line. */
-  private async advance({ hasBegun }: { hasBegun: boolean }): Promise<Line> {
+  /** @internal Connects if necessary. Once the watch has begun, also reads a line. */
+  async advance({ hasBegun }: { hasBegun: boolean }): Promise<Line> {
     let attempts: Attempts | undefined;
     while (!this.isClosed) {
       try {
         const exchange = this.exchange ?? (await this.connect());
         return hasBegun ? await this.readLine(exchange) : {};
       } catch (error) {
-        this.exchange?.close();
-        this.exchange = undefined;
-        attempts ??= new Attempts(this.transport, this.address);
-        if (!this.isClosed && !(await attempts.prepareRetry(error, { isPatient: hasBegun }))) throw error;
+        this.disconnect();
+        if (this.isClosed) break;
+        attempts ??= new Attempts(this.transport.session.route, undefined, this.transport.timeoutMs, SILENCE_LIMIT_MS);
+        attempts.address = this.address;
+        const pauseMs = attempts.planRetry(error);
         this.address = attempts.address;
+        if (pauseMs === undefined) throw error;
+        await sleep(pauseMs);
       }
     }
     return {};
   }
 
+  /** @internal */
+  movePast(line: Line): void {
+    const version = line.version ?? line.progress;
+    if (version !== undefined) this.token = line.token ?? String(version + 1);
+    if (line.progress !== undefined) this.unreachableShards = line.unreachable_shards ?? [];
+  }
+
+  /** @internal */
+  disconnect(): void {
+    this.exchange?.close();
+    this.exchange = undefined;
+  }
+
+  /** Opens a connection of its own, and takes no slot: watches must not starve the calls. */
   private async connect(): Promise<Exchange> {
+    const { session } = this.transport;
     let target = this.target;
     if (this.token) target += `&${/^\d+$/.test(this.token) ? 'from' : 'token'}=${encodeURIComponent(this.token)}`;
-    this.exchange = new Exchange(this.transport.addresses[this.address], SILENCE_LIMIT_MS);
-    await this.transport.open(this.exchange, { method: 'GET', target });
+    const message = { method: 'GET', target, headers: this.headers, isAlone: true };
+    const exchange = session.send(this.address, message, fixedTimer(SILENCE_LIMIT_MS));
+    this.exchange = exchange;
+    await exchange.open();
+    session.route.hasHadReply = true;
+    this.hasTime = exchange.header('preference-applied')?.includes('time') ?? false;
     // The first line only reports the start.
-    await this.readLine(this.exchange);
-    return this.exchange;
+    this.movePast(await this.readLine(exchange));
+    return exchange;
   }
 
   private async readLine(exchange: Exchange): Promise<Line> {
     const line = await exchange.jsonLine<Line>();
     if (line.error) throw errorOf(line.error);
-    const version = line.version ?? line.progress;
-    if (version !== undefined) this.token = line.token ?? String(version + 1);
-    if (line.progress !== undefined) this.unreachableShards = line.unreachable_shards ?? [];
-    if (line.end) throw new FirnError('shutting_down', `${exchange.base} ended the watch`);
-    return line;
+    if (!line.end) return line;
+    this.movePast(line);
+    throw new FirnError('shutting_down', `${exchange.base} ended the watch`);
   }
 }

@@ -1,0 +1,142 @@
+/**
+ * Runs the function of a transaction until one run stands.
+ *
+ * A run without writes that loses a conflict is repeated on a snapshot, where it cannot lose. One with writes is not,
+ * since a snapshot would only lengthen its race. It waits for its turn among the client's other transactions. During
+ * that turn, it asks the store to hold back the younger transactions of other clients.
+ */
+
+import { ConditionFailed, hasCode } from './errors.js';
+import { freeSnapshot } from './range.js';
+import { randomId } from './session.js';
+import { Backoff, sleep } from './time.js';
+import { Transaction } from './transaction.js';
+import type { Transport } from './transport.js';
+import type { Ticket, Turns } from './turns.js';
+
+const LONGEST_PAUSE_MS = 50;
+const RUNS_PER_TICKET = 4;
+const RESERVING_AGE_MS = 100;
+const RESERVATION_MARGIN_MS = 250;
+const NEEDS_SNAPSHOT = ['condition_failed', 'limit_exceeded', 'body_too_large'];
+
+export class Runs {
+  private readonly time: Backoff;
+  private readonly turns: Turns;
+  private readonly id = randomId();
+  private readonly beganAt = performance.now();
+  private count = 0;
+  private startedAt = 0;
+  private ticket: Ticket | undefined;
+  private spareRuns = 0;
+  private snapshot: string | undefined;
+  private hasHadSnapshot = false;
+  private storeHasSnapshots = true;
+
+  constructor(
+    private readonly transport: Transport,
+    private readonly path: string,
+    private readonly options = { takesTurns: true },
+  ) {
+    this.time = new Backoff(transport.timeoutMs);
+    this.turns = transport.session.turns;
+  }
+
+  async finish<T>(work: (transaction: Transaction) => T | Promise<T>): Promise<T> {
+    try {
+      for (;;) {
+        const isUrgent = this.count > 0 || !this.options.takesTurns;
+        const run = new Transaction(this.transport, this.path, { at: this.snapshot, isUrgent });
+        this.count++;
+        this.startedAt = performance.now();
+        const result = Promise.resolve(run).then(work);
+        const [outcome] = await Promise.allSettled([result]);
+        run.end({ keepsWrites: outcome.status === 'fulfilled' });
+        if (this.snapshot) await freeSnapshot(this.transport, this.snapshot);
+        this.snapshot = undefined;
+        if (outcome.status === 'fulfilled' && isGenerator(outcome.value) && run.isUnused()) {
+          throw new TypeError('the function returned a generator, and has not run: return a result or a promise');
+        }
+        if (await this.settle(run)) return await result;
+      }
+    } finally {
+      this.replaceTicket(undefined);
+    }
+  }
+
+  /** Returns whether the run stands. Otherwise prepares the next. */
+  private async settle(run: Transaction): Promise<boolean> {
+    if (run.voidedBy) {
+      this.storeHasSnapshots = run.voidedBy.code !== 'unknown_parameter';
+      if (this.isLate()) throw run.voidedBy;
+      await this.pause();
+      await this.openSnapshot();
+      return false;
+    }
+    const ticket = this.options.takesTurns && run.hasWrites() ? run.ticket() : undefined;
+    const mustYield = ticket && !this.ticket && !this.isLate() && this.turns.wouldDisturb(ticket);
+    try {
+      if (!mustYield) {
+        await run.commit(this.time, ticket && this.claim());
+        return true;
+      }
+    } catch (error) {
+      if (!run.hasWrites() && hasCode(error, NEEDS_SNAPSHOT) && (await this.openSnapshot())) return false;
+      if (!(error instanceof ConditionFailed)) throw error;
+      if (this.isLate()) throw error.prefixed(`the transaction timed out after ${this.count} runs, in a conflict over`);
+    }
+    if (ticket && this.spareRuns > 0) {
+      this.spareRuns--;
+      return false;
+    }
+    this.replaceTicket(ticket);
+    if (!mustYield) await this.pause();
+    if (ticket) await this.turns.wait(ticket, this.time.timeLeftMs() / 2);
+    return false;
+  }
+
+  /** The header `KV-Transaction`. Only a run that would be repeated at once reserves its keys. */
+  private claim(): string {
+    const ageMs = Math.floor(performance.now() - this.beganAt);
+    const runMs = Math.floor(performance.now() - this.startedAt);
+    const reserves = this.spareRuns > 0 && ageMs >= RESERVING_AGE_MS;
+    return `${this.id},${ageMs},${reserves ? 2 * runMs + RESERVATION_MARGIN_MS : 0}`;
+  }
+
+  private async openSnapshot(): Promise<boolean> {
+    // The first one is granted after the timeout too, so that a slow function finishes.
+    if (!this.storeHasSnapshots || (this.hasHadSnapshot && this.isLate())) return false;
+    const request = { method: 'POST', target: `${this.path}/snapshots`, opensSnapshot: true };
+    try {
+      const reply = await this.transport.read<{ snapshot: string }>(request, this.transport.session.addresses.length);
+      this.snapshot = reply.snapshot;
+    } catch (error) {
+      this.storeHasSnapshots = !hasCode(error, ['route_not_found']);
+      return false;
+    }
+    this.hasHadSnapshot = true;
+    this.replaceTicket(undefined);
+    return true;
+  }
+
+  /** Pauses that grew would favour those who have lost least. */
+  private async pause(): Promise<void> {
+    const longestMs = Math.min(performance.now() - this.startedAt, LONGEST_PAUSE_MS);
+    if (Math.random() < 0.5) await sleep(Math.random() * longestMs);
+  }
+
+  private replaceTicket(ticket: Ticket | undefined): void {
+    if (ticket) this.turns.join(ticket);
+    if (this.ticket) this.turns.leave(this.ticket);
+    this.ticket = ticket;
+    this.spareRuns = ticket ? RUNS_PER_TICKET - 1 : 0;
+  }
+
+  private isLate(): boolean {
+    return this.time.timeLeftMs() === 0;
+  }
+}
+
+function isGenerator(result: unknown): boolean {
+  return /^\[object (Async)?Generator\]$/.test(Object.prototype.toString.call(result));
+}
