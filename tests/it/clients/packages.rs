@@ -8,12 +8,16 @@ use firn_api::http::UserBody;
 use firn_client::blocking::Client;
 use firn_testkit::address::free_address;
 use firn_testkit::certificates::{authority, issue};
-use firn_testkit::process::{Server, TestDir, child};
+use firn_testkit::process::{Server, TestDir, child, remove_settings, this_build};
+use firn_testkit::size::sized;
 
 use super::proxy::Proxy;
+use crate::cluster::failover::run_alone;
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/packages");
 const PASSWORD: &str = "a long p\u{e4}ssword";
+/// One for HTTP and one for peers, on each of three nodes.
+const CLUSTER_ADDRESSES: usize = 6;
 
 /// The two projects. All tests share them.
 pub(crate) struct Projects(PathBuf);
@@ -90,6 +94,20 @@ fn run_tests(mut program: Command, file: &str) {
     assert!(output.status.success());
 }
 
+/// Runs `faults.py`, which starts its own cluster. Its waits have limits, and a kill would leave its nodes behind.
+fn run_faults(test: &str, flags: &[&str]) {
+    let mut python = Projects::install().python();
+    let _alone = run_alone();
+    remove_settings(&mut python);
+    python.arg(Path::new(SOURCES).join("faults.py"));
+    python.arg(test).arg(this_build()).args(flags);
+    python.arg("--addresses");
+    for _ in 0..CLUSTER_ADDRESSES {
+        python.arg(free_address());
+    }
+    assert!(python.status().unwrap().success());
+}
+
 #[test]
 #[ignore = "needs Python and npm: cargo xtask test"]
 fn python() {
@@ -100,4 +118,29 @@ fn python() {
 #[ignore = "needs Python and npm: cargo xtask test"]
 fn typescript() {
     run_tests(Projects::install().node(), "client.test.mjs");
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn python_features() {
+    run_tests(Projects::install().python(), "test_features.py");
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn typescript_features() {
+    run_tests(Projects::install().node(), "features.test.mjs");
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn faults_lose_no_call_of_a_burst() {
+    let calls = sized("--calls=1000", "--calls=10000");
+    run_faults("burst", &[calls, "--timeout=240"]);
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn faults_leave_the_registries_right() {
+    run_faults("registry", &sized(vec![], vec!["--long"]));
 }

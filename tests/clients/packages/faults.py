@@ -1,0 +1,262 @@
+"""Runs programs on the installed clients while the nodes of a cluster fail. Use the Python that install.sh sets up.
+
+burst     Each client starts all its increments at once, and the leader is killed. Each must be applied once.
+registry  The registries of examples/ must list the living, and only the holder of the election may publish.
+"""
+
+import argparse
+import collections
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import httpx
+from firn_client import Client
+
+PROJECTS = Path(sys.prefix).parent
+MOST_CONNECTIONS = 64
+PYTHON_BURST = """
+import asyncio, sys
+from firn_client import AsyncClient, Batch
+async def main(addresses, calls, timeout):
+    async with AsyncClient(addresses, timeout=int(timeout)) as db:
+        await asyncio.gather(*(db.batch(Batch().increment(f"python/{n}")) for n in range(int(calls))))
+asyncio.run(main(*sys.argv[1:]))
+"""
+NODE_BURST = """
+import { Batch, Client } from 'firn-client';
+const [addresses, length, timeout] = process.argv.slice(1);
+const db = new Client(addresses, { timeoutMs: timeout * 1000 });
+await Promise.all(Array.from({ length }, (_, n) => db.batch(new Batch().increment(`node/${n}`))));
+"""
+BURSTS = {"python": [sys.executable, "-c", PYTHON_BURST], "node": ["node", "--input-type=module", "-e", NODE_BURST]}
+REGISTRIES = {"python": [sys.executable, "registry.py"], "node": ["node", "registry.mjs"]}
+
+cleanup = ExitStack()
+control = httpx.Client(trust_env=False, timeout=2)
+
+
+def until(what, poll):
+    deadline = time.monotonic() + 120
+    while not (result := poll()):
+        assert time.monotonic() < deadline, f"waited in vain for {what}"
+        time.sleep(0.05)
+    return result
+
+
+def spawn(command, **options):
+    process = cleanup.enter_context(subprocess.Popen(command, **options))
+    cleanup.callback(process.kill)
+    return process
+
+
+def free_address():
+    if args.addresses:
+        return args.addresses.pop()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+class Node:
+    def __init__(self, *first_flags):
+        self.http = free_address()
+        self.flags = [f"--http={self.http}", f"--peer-addr={free_address()}", "--resp=off"]
+        self.flags += [f"--data-dir={tempfile.mkdtemp(dir=directory)}/data"]
+        self.start(*first_flags)
+
+    def start(self, *flags):
+        self.process = spawn([args.binary, "serve", *self.flags, *flags], stderr=log, stdout=log)
+        until("a voter", lambda: self.role() in ("leader", "follower"))
+
+    def role(self):
+        with suppress(httpx.HTTPError):
+            control.get(f"http://{self.http}/readyz").raise_for_status()
+            return control.get(f"http://{self.http}/v1/cluster").json().get("role")
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+def leader():
+    return until("a leader", lambda: next((node for node in nodes if node.role() == "leader"), None))
+
+
+def connections_of(pid):
+    """The most that a process has to one address, where /proc tells. Only those that outlast the count are counted."""
+    with suppress(OSError):
+        before = sockets_of(pid)
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+        own = before & sockets_of(pid)
+        peers = {row[9]: row[2] for row in rows if f"socket:[{row[9]}]" in own}
+        return max(collections.Counter(peers.values()).values(), default=0)
+    return 0
+
+
+def sockets_of(pid):
+    return {os.readlink(path) for path in Path(f"/proc/{pid}/fd").iterdir()}
+
+
+def burst():
+    for language, command in BURSTS.items():
+        victim = leader()
+        addresses = ",".join(node.http for node in sorted(nodes, key=lambda node: node is not victim))
+        started = time.monotonic()
+        program = spawn([*command, addresses, str(args.calls), str(args.timeout)], cwd=PROJECTS / language)
+        if args.cgroup:
+            (args.cgroup / "cgroup.procs").write_text(str(program.pid))
+        most = done = 0
+        while program.poll() is None:
+            most = max(most, connections_of(program.pid))
+            if done < args.calls / 10 and (done := db.count(prefix=language)) >= args.calls / 10:
+                victim.kill()
+            time.sleep(0.1)
+        print(f"{language}: {time.monotonic() - started:.1f} s, {most} connections, leader killed after {done} calls")
+        assert program.returncode == 0 and most <= MOST_CONNECTIONS
+        assert [entry.value for entry in db.read_range(prefix=language).entries] == [b"1"] * args.calls
+        victim.kill()
+        victim.start()
+
+
+class Instance:
+    def __init__(self, addresses, service, language):
+        self.roster = None
+        command = [*REGISTRIES[language], addresses, service, language]
+        self.process = spawn(command, cwd=PROJECTS / language, stdout=subprocess.PIPE, text=True)
+        threading.Thread(target=self.read, daemon=True).start()
+
+    def read(self):
+        for line in self.process.stdout:
+            state, roster = line.split(" ", 1)
+            self.roster = json.loads(roster) if state == "current" else None
+
+
+class Service:
+    """One instance in each language. A visitor, which changes with each fault, shows that they are still working."""
+
+    def __init__(self, name, addresses):
+        self.name = name
+        self.before = db.read_range(prefix=f"{name}/")
+        self.running = {language: Instance(addresses, name, language) for language in REGISTRIES}
+
+    def visit(self, visitor):
+        self.visitor = f"visitor {visitor}"
+        db.delete_range(prefix=f"{self.name}/members/visitor")
+        db.put(f"{self.name}/members/{self.visitor}", "")
+
+    def agreed_roster(self):
+        assert all(instance.process.poll() is None for instance in self.running.values())
+        first, *others = [instance.roster for instance in self.running.values()]
+        is_right = first and first["members"] == sorted([*self.running, self.visitor])
+        return is_right and first["leader"] in self.running and all(other == first for other in others) and first
+
+    def remove_leader(self, number):
+        language = until("a roster", self.agreed_roster)["leader"]
+        self.removed = {language: self.running.pop(language)}
+        self.removed[language].process.send_signal(number)
+
+    def resume(self):
+        self.running |= self.removed
+        for instance in self.removed.values():
+            instance.process.send_signal(signal.SIGCONT)
+
+    def check_history(self, forced):
+        end = db.put(f"{self.name}/end", "")
+        holder = term = None
+        terms = set()
+        registrations = set()
+        with db.watch_after(self.before) as history:
+            while (event := next(history)).version < end:
+                if event.key.endswith(b"/election") and event.value != holder:
+                    holder = event.value
+                    term = event.version
+                elif event.key.endswith(b"/roster"):
+                    assert event.json()["term"] == term, f"{event} in the term {term}"
+                    terms.add(term)
+                elif b"/members/" in event.key and event.value:
+                    registrations.add(event.value)
+        print(f"{self.name}: {len(terms)} terms and {len(registrations)} registrations, where {forced} are forced")
+        assert len(terms) >= forced
+
+
+def haproxy(mode):
+    address = free_address()
+    lines = ["listen firn", f"bind {address}", f"mode {mode}", "balance roundrobin", "option httpchk GET /readyz"]
+    lines += ["option redispatch", "timeout connect 1s", "timeout client 1m", "timeout server 1m"]
+    lines += [f"server n{number} {node.http} check inter 1s fall 2" for number, node in enumerate(nodes)]
+    configuration = directory / f"{mode}.cfg"
+    configuration.write_text("\n".join(["global", "maxconn 1000", *lines, ""]))
+    spawn([args.haproxy, "-f", configuration], stdout=log, stderr=log)
+    return address
+
+
+def registry():
+    services = [Service("direct", ",".join(node.http for node in nodes))]
+    if args.haproxy:
+        services += [Service(f"haproxy-{mode}", haproxy(mode)) for mode in ("tcp", "http")]
+
+    def settle(when, hold=0):
+        started = time.monotonic()
+        for service in services:
+            service.visit(when)
+        for service in services:
+            until(f"{service.name} {when}", service.agreed_roster)
+        print(f"{when}: right after {time.monotonic() - started:.1f} s", flush=True)
+        time.sleep(hold)
+
+    settle("at the start")
+    # The clients move on to the next address, so in this order each fault hits their node.
+    for number, node in enumerate(nodes if args.long else nodes[:1]):
+        node.kill()
+        settle(f"while node {number} is killed", hold=12 if args.long else 0)
+        node.start()
+    for number, node in enumerate(nodes if args.long else nodes[1:2]):
+        node.process.send_signal(signal.SIGSTOP)
+        settle(f"during freeze {number}", hold=12 if args.long else 0)
+        node.process.send_signal(signal.SIGCONT)
+        until("the thawed node", node.role)
+    freezes = len(REGISTRIES) if args.long else 1
+    for _ in range(freezes):
+        for service in services:
+            service.remove_leader(signal.SIGSTOP)
+        settle("while the elected instance is frozen")
+        for service in services:
+            service.resume()
+        settle("after it has thawed")
+    for service in services:
+        service.remove_leader(signal.SIGKILL)
+    settle("after its successor is killed")
+    for service in services:
+        service.check_history(forced=freezes + 2)
+
+
+parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+parser.add_argument("test", choices=["burst", "registry"])
+parser.add_argument("binary")
+parser.add_argument("--addresses", nargs="*", help="free ones, for the servers")
+parser.add_argument("--calls", type=int, default=10_000, help="burst: the number of increments")
+parser.add_argument("--timeout", type=int, default=30, help="burst: the clients' timeout in seconds")
+parser.add_argument("--cgroup", type=Path, help="burst: a cgroup for the clients, which limits their CPU")
+parser.add_argument("--haproxy", help="registry: also run behind this program, in the modes tcp and http")
+parser.add_argument("--long", action="store_true", help="registry: kill and freeze each node, for more than a TTL")
+args = parser.parse_args()
+signal.signal(signal.SIGTERM, signal.default_int_handler)
+with cleanup:
+    directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+    log = cleanup.enter_context((directory / "log").open("a"))
+    try:
+        nodes = [Node("--init-cluster")]
+        nodes += [Node("--join", nodes[0].http) for _ in range(2)]
+        db = cleanup.enter_context(Client([node.http for node in nodes], timeout=120))
+        {"burst": burst, "registry": registry}[args.test]()
+    except Exception:
+        print(*(directory / "log").read_text().splitlines()[-20:], sep="\n")
+        raise

@@ -1,0 +1,309 @@
+// Tests of pools, probes, snapshots, renewals and mirrors. The setup is that of client.test.mjs.
+
+import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { readFileSync } from 'node:fs';
+import { createServer } from 'node:http';
+import { createRequire } from 'node:module';
+import { beforeEach, test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { inspect } from 'node:util';
+
+const installed = createRequire(`${process.cwd()}/`).resolve('firn-client');
+const { Batch, Client, FirnError, Json, OutcomeUnknown } = await import(installed);
+const { Attempts, Budget, pauseFor, Route } = await import(installed.replace(/index.js$/, 'retry.js'));
+const { SERVER, PROXY, DEAD, SECURE, READER_TOKEN } = process.env;
+const db = new Client(SERVER);
+const proxied = new Client(PROXY);
+const LARGE = Uint8Array.from({ length: 1 << 20 }, (_, index) => index);
+const ttlMs = 600_000;
+
+const vectors = (name) => JSON.parse(readFileSync(new URL(name, import.meta.url)));
+const times = (length, make) => Array.from({ length }, make);
+const interfere = () => db.batch(new Batch().increment('a').increment('b'));
+
+async function script(body = '') {
+  const response = await fetch(`http://${PROXY}/script`, { method: 'POST', body });
+  return (await response.text()).split('\n').filter(Boolean);
+}
+
+async function keys(entries) {
+  let text = '';
+  for await (const entry of entries) text += entry.keyText();
+  return text;
+}
+
+async function serve(context, answer) {
+  const server = createServer(answer).listen(0, '127.0.0.1');
+  context.after(() => server.close().closeAllConnections());
+  await once(server, 'listening');
+  return `127.0.0.1:${server.address().port}`;
+}
+
+/** Stops `Date` or `performance`. The test then moves `ms`. */
+function stop({ mock }, source) {
+  const clock = { ms: source.now() };
+  mock.method(source, 'now', () => clock.ms);
+  return clock;
+}
+
+async function reach(mirror, names, isCurrent = true) {
+  while ((await keys(mirror.entries())) !== names || mirror.isCurrent !== isCurrent) {
+    assert.ok(await mirror.changed(60_000));
+  }
+}
+
+beforeEach(async () => {
+  await db.deleteRange({ all: true });
+  await db.batch(new Batch().put('a', '0').put('b', '0').put('c', '0'));
+  await script();
+});
+
+test('calls share a bounded pool, and short-lived clients leave no connections', async (context) => {
+  const sockets = new Set();
+  const address = await serve(context, (request, response) => {
+    if (request.url !== '/livez') sockets.add(request.socket);
+    response.end('{"count":1}');
+  });
+  const client = new Client(address, { connections: 3 });
+  await Promise.all(times(200, () => client.count()));
+  for (let count = 0; count < 20; count++) await new Client(address).count();
+  // Before Node.js 20.16, `fetch` chooses the connections.
+  assert.ok(sockets.size <= (process.getBuiltinModule ? 3 : 6), `${sockets.size} connections`);
+});
+
+for (const [wire, settings] of Object.entries({ 'node:http': {}, fetch: { fetch } })) {
+  test(`${wire}: a watch takes no slot`, async () => {
+    const client = new Client([DEAD, SERVER], { ...settings, connections: 1 });
+    const watch = await client.watch();
+    assert.equal(await client.put('a', LARGE), (await watch.next()).value.version);
+    watch.close();
+  });
+
+  test(`${wire}: a slow call is sent once`, async (context) => {
+    const calls = [];
+    let probes = 0;
+    const address = await serve(context, (request, response) => {
+      if (request.url !== '/livez') return calls.push(response);
+      const number = calls[0].req.headers['kv-call'].replace(`${request.headers['kv-probe']}-`, '');
+      response.writeHead(200, { 'kv-node': 'n', 'kv-calls': `0,${number}` }).end();
+      // These outlast the silence limit.
+      if (++probes === 5) calls[0].end('{"count":1}');
+    });
+    assert.deepEqual([await new Client([address, address], settings).count(), calls.length], [1, 1]);
+  });
+
+  test(`${wire}: large values travel as bytes`, async () => {
+    const client = new Client(PROXY, settings);
+    const buffer = Buffer.from(LARGE);
+    await script('lose');
+    const written = client.put('..', buffer, { ttlMs, ifAbsent: true });
+    buffer.fill(0);
+    const ifVersion = await written;
+    const entry = await client.get('..');
+    assert.deepEqual((await script()).map((line) => line.split(' ')[0]), ['PUT', 'PUT', 'GET']);
+    assert.deepEqual([entry.value, entry.version, [entry]], [LARGE, ifVersion, await db.multiGet(['..'])]);
+    for (const [key, condition] of [['a', { ifAbsent: true }], ['z', { ifExists: true }], ['a', { ifVersion }]]) {
+      await assert.rejects(client.put(key, LARGE, condition), new RegExp(`ConditionFailed: the key "${key}"`));
+    }
+    await assert.rejects(client.put('a', LARGE, { ifVersion: undefined }), TypeError);
+    await client.put('..', new Json('x'.repeat(5000)), { ifVersion });
+    assert.equal((await client.get('..')).type, 'json');
+  });
+}
+
+test('logging a client or a watch shows no credentials', async () => {
+  const watch = await new Client(SECURE, { token: READER_TOKEN }).watch();
+  const text = inspect(watch, { depth: 12 });
+  watch.close();
+  assert.ok(!text.includes(READER_TOKEN));
+});
+
+test('a client that has had a reply waits for a restart', (context) => {
+  const clock = stop(context, performance);
+  for (const hasHadReply of [false, true]) {
+    const attempts = new Attempts(Object.assign(new Route(1), { hasHadReply }), undefined, 30_000, 3000);
+    assert.ok(attempts.planRetry(new FirnError('unreachable', '')));
+    clock.ms += 20_000;
+    assert.equal(attempts.planRetry(new FirnError('unreachable', '')) !== undefined, hasHadReply);
+  }
+});
+
+test('retries have jitter and a budget', (context) => {
+  for (const vector of vectors('pauses.json')) {
+    const pauses = times(50, () => pauseFor(new FirnError(vector.code, '', vector), vector.failing_ms));
+    assert.ok(new Set(pauses).size > 1 && pauses.every((ms) => ms >= vector.least_ms && ms <= vector.most_ms));
+  }
+  stop(context, performance);
+  const budget = new Budget();
+  const plans = times(100, () => new Attempts(new Route(3), budget, 1050, 1).planRetry(new FirnError('overloaded')));
+  assert.deepEqual([plans.lastIndexOf(0), plans.indexOf(undefined)], [59, 70]);
+});
+
+test('an own key is never dropped', async () => {
+  for (const [index, expected] of vectors('own_keys.json').entries()) {
+    await db.put('n', '0');
+    await script(expected.script);
+    const outcome = await proxied.batch(new Batch().increment('n'), { idempotencyKey: `case-${index}` }).then(
+      () => 'ok',
+      (error) => (error instanceof OutcomeUnknown ? 'unknown' : error.code),
+    );
+    const requests = await script();
+    const keyed = requests.filter((line) => line.includes(`idempotency_key=case-${index} `)).length;
+    const seen = { outcome, applied: (await db.get('n')).json(), keyed, keyless: requests.length - keyed };
+    assert.deepEqual({ script: expected.script, ...seen }, expected);
+  }
+});
+
+test('another client repeats a write', async () => {
+  for (const client of [db, proxied]) {
+    await db.batch(new Batch().put('a', '0').put('b', '0').put('c', '0').put('d', '0'));
+    await client.put('a', '1', { idempotencyKey: 'put&+%' });
+    await client.put('b', LARGE, { idempotencyKey: 'large' });
+    await client.delete('c', { idempotencyKey: 'delete' });
+    await client.deleteRange({ prefix: 'd', idempotencyKey: 'range' });
+  }
+  assert.equal((await db.readRange()).entries.map((entry) => entry.text()).join(''), '0000');
+  await assert.rejects(db.delete('a', { idempotencyKey: '' }), TypeError);
+});
+
+test('a short range is one request without a snapshot', async () => {
+  assert.equal(await keys(proxied.range({ limit: 2 })), 'ab');
+  assert.deepEqual((await script()).map((line) => line.includes('snapshot')), [false]);
+});
+
+test('a range without a snapshot sees later writes', async () => {
+  const entries = db.range({ page: 1, snapshot: false });
+  await entries.next();
+  await db.put('d', '0');
+  assert.equal(await keys(entries), 'bcd');
+});
+
+test('a slow loop keeps its snapshot alive', async (context) => {
+  const entries = proxied.range({ page: 2 });
+  await entries.next();
+  stop(context, performance).ms += 11_000;
+  assert.equal(await keys(entries), 'bc');
+  assert.deepEqual((await script()).map((line) => line.includes('count_only')), [false, true, false]);
+});
+
+test('a reader finishes beside a writer', async () => {
+  let runs = 0;
+  const agree = await proxied.transact(async (tx) => {
+    const [a] = await tx.range({ page: 2 });
+    await interfere();
+    if (++runs === 2) await script('refuse snapshot_expired');
+    const b = await tx.get('b').catch(() => undefined);
+    return a.text() === b?.text() && !(await tx.get(''));
+  });
+  assert.deepEqual([agree, runs], [true, 3]);
+  assert.match((await script()).at(-1), /DELETE \/v1\/snapshots\//);
+});
+
+test('writers take turns', async () => {
+  const client = new Client(SERVER, { timeoutMs: 600_000 });
+  let runs = 0;
+  async function add(tx) {
+    runs++;
+    tx.put('a', String((await tx.get('a')).json() + 1));
+  }
+  await Promise.all(times(80, () => client.transact(add)));
+  assert.equal((await db.get('a')).json(), 80);
+  assert.ok(runs < 3 * 80, `${runs} runs`);
+});
+
+test('a slow writer finishes beside another client', async () => {
+  const add = async (tx) => tx.put('a', String((await tx.get('a')).json() + 1));
+  let isDone = false;
+  let added = 1;
+  async function hurry() {
+    for (; !isDone; added++) await db.transact(add);
+  }
+  const slow = new Client(SERVER, { timeoutMs: 60_000 }).transact((tx) => add(tx).then(() => sleep(300)));
+  await Promise.all([slow.finally(() => (isDone = true)), hurry()]);
+  assert.equal((await db.get('a')).json(), added);
+});
+
+test('a conflict names its key', async (context) => {
+  const clock = stop(context, performance);
+  async function write(tx) {
+    tx.put('c', (await tx.get('c')).text() + (await tx.get('b')).text());
+    await interfere();
+    clock.ms += 31_000;
+  }
+  await assert.rejects(db.transact(write), /timed out .* key "b"/);
+  const check = new Batch().get('c').checkRange(await db.readRange({ prefix: 'a' }));
+  await interfere();
+  await assert.rejects(db.batch(check), { message: /range at "a"/, key: new TextEncoder().encode('a') });
+});
+
+test('a function that cannot work is an error', async () => {
+  function* generator(tx) {
+    yield tx.delete('a');
+  }
+  async function* asyncGenerator(tx) {
+    yield tx.delete('a');
+  }
+  for (const work of [generator, asyncGenerator]) await assert.rejects(db.transact(work), TypeError);
+  await assert.rejects((await db.transact((tx) => tx)).get('a'), TypeError);
+});
+
+test('a lock renews itself, and reports its loss', async (context) => {
+  const lock = await db.lock('lock', { ttlMs, renew: true });
+  const { signal } = lock;
+  const clock = stop(context, Date);
+  clock.ms += 250_000;
+  while ((await db.get('lock')).version === lock.token) await sleep(10);
+  assert.deepEqual([lock.isHeld, signal.aborted], [true, false]);
+  await db.put('lock', 'other');
+  clock.ms += 250_000;
+  await lock.lost;
+  assert.deepEqual([lock.isHeld, signal.reason.code, (await db.get('lock')).text()], [false, 'lock_lost', 'other']);
+});
+
+test('a holder gives up before the store, and for good', async (context) => {
+  const lock = await db.lock('lock', { ttlMs });
+  stop(context, Date).ms += 550_000;
+  await lock.extend(ttlMs);
+  assert.equal(lock.isHeld, false);
+});
+
+test('a renewal is no conflict, but a new holder is', async () => {
+  const lock = await db.lock('lock', { ttlMs });
+  const remove = (key, meanwhile) => db.transact((tx) => lock.check(tx).then(meanwhile).then(() => tx.delete(key)));
+  await remove('a', () => lock.extend(ttlMs));
+  await assert.rejects(remove('b', () => db.put('lock', 'other')), { code: 'lock_lost' });
+  assert.equal(await keys(db.range({ end: 'd' })), 'bc');
+});
+
+test('a mirror follows changes and expiry', async (context) => {
+  const mirror = await db.mirror({ end: 'y' });
+  context.after(() => mirror.close());
+  assert.equal(await keys(mirror.entries()), 'abc');
+  await db.batch(new Batch().put('e', new Json([1])).put('d', '1').deleteRange({ end: 'b' }).delete('c').put('z', '1'));
+  await reach(mirror, 'bde');
+  await db.batch(new Batch().expire('b', 50).expire('e', ttlMs));
+  await fetch(`http://${SERVER}/v1/command`, { method: 'POST', body: '[["DEL","d"],["SADD","d","1"]]' });
+  await reach(mirror, 'e');
+  assert.deepEqual(mirror.get('e'), await db.get('e'));
+  await db.deleteRange({ all: true });
+  await reach(mirror, '');
+  mirror.close();
+  assert.deepEqual([await mirror.changed(), mirror.isCurrent], [false, false]);
+});
+
+test('a mirror that is cut off says so, and starts over', async (context) => {
+  await script(`pass,cut second${',close'.repeat(1000)}`);
+  const mirror = await proxied.mirror();
+  context.after(() => mirror.close());
+  await db.batch(new Batch().delete('a').put('d', 'second'));
+  await reach(mirror, 'abc', false);
+  await script('refuse version_too_old');
+  await reach(mirror, 'bcd');
+  assert.match((await script())[1], /\/range\?/);
+});
+
+test('a mirror stops without permission', async () => {
+  await script('pass,refuse permission_denied');
+  await assert.rejects(reach(await proxied.mirror(), 'never'), { code: 'permission_denied' });
+});
