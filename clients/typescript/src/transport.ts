@@ -84,7 +84,7 @@ export class Transport {
     const keyed = { ...request, target: `${request.target}${separator}idempotency_key=${key}` };
     const call = new Call(this, request, this.timeoutMs);
     return call.run(async () => {
-      const stopwatch = new Stopwatch();
+      let stopwatch = new Stopwatch();
       const hadKey = ownKey !== undefined || performance.now() >= route.keylessUntil;
       let hasKey = hadKey;
       let inDoubt = false;
@@ -100,7 +100,10 @@ export class Transport {
             continue;
           }
           inDoubt ||= IN_DOUBT.includes(error.code);
+          // Behind a long queue, its key would grow too old.
+          call.isUrgent ||= inDoubt;
           const mayHelp = await call.prepareRetry(error);
+          if (!inDoubt) stopwatch = new Stopwatch();
           const hasFreshKey = hasKey && stopwatch.elapsedMs() < REPEAT_LIMIT_MS;
           if (mayHelp && (hasFreshKey || !inDoubt)) continue;
           if (!inDoubt || STORED_RESULTS.includes(error.code)) throw error;
@@ -113,6 +116,7 @@ export class Transport {
 
 /** Holds a slot through its attempts, so that a busy store gets fewer requests. */
 class Call {
+  isUrgent: boolean;
   private readonly session: Session;
   private readonly slots: Slots;
   private readonly attempts: Attempts;
@@ -124,6 +128,7 @@ class Call {
     private readonly request: Request,
     timeoutMs: number,
   ) {
+    this.isUrgent = request.isUrgent ?? false;
     this.session = session;
     this.slots = renewal ? session.renewalSlots : session.slots;
     this.attempts = new Attempts(session.route, renewal ? undefined : session.budget, timeoutMs, silenceLimitMs);
@@ -178,7 +183,7 @@ class Call {
   }
 
   private acquire(): Promise<boolean> {
-    return this.slots.acquire(this.attempts.timeLeftMs() * QUEUE_SHARE, this.request.isUrgent);
+    return this.slots.acquire(this.attempts.timeLeftMs() * QUEUE_SHARE, this.isUrgent);
   }
 
   private release(): void {

@@ -112,6 +112,14 @@ for (const [wire, settings] of Object.entries({ 'node:http': {}, fetch: { fetch 
   });
 }
 
+test('a write in doubt does not queue behind a burst', async () => {
+  const client = new Client(PROXY, { connections: 1 });
+  // The delay outlasts the longest pause.
+  await script('close,refuse no_leader,delay 1100');
+  const versions = await Promise.all([...'abcde'].map((key) => client.put(key, '1')));
+  assert.ok(versions[1] < versions[0] && versions[0] < versions.at(-1), String(versions));
+});
+
 test('logging a client or a watch shows no credentials', async () => {
   const watch = await new Client(SECURE, { token: READER_TOKEN }).watch();
   const text = inspect(watch, { depth: 12 });

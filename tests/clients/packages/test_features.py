@@ -96,6 +96,16 @@ class Connections(Case):
             asyncio.run(run())
             until(lambda: not server.open)
 
+    def test_a_write_in_doubt_does_not_queue_behind_a_burst(self):
+        async def run():
+            async with AsyncClient(PROXY, connections=1) as db:
+                return await asyncio.gather(*(db.put(key, "1") for key in "abcde"))
+
+        # The delay outlasts the longest pause.
+        script("close,refuse no_leader,delay 1100")
+        versions = asyncio.run(run())
+        self.assertTrue(versions[1] < versions[0] < versions[-1], versions)
+
     def test_a_slow_call_is_sent_once(self):
         probes = threading.Semaphore(0)
 

@@ -98,10 +98,11 @@ class Transport:
         separator = "&" if "?" in request.target else "?"
         keyed = replace(request, target=f"{request.target}{separator}idempotency_key={key}")
         async with _Call(self, request, self.timeout) as call:
-            stopwatch = Stopwatch()
             had_key = has_key = own_key is not None or time.monotonic() >= self.route.keyless_until
             in_doubt = False
             while True:
+                if not in_doubt:
+                    stopwatch = Stopwatch()
                 try:
                     reply = await call.send(keyed if has_key else request, is_repeatable=has_key)
                 except FirnError as error:
@@ -109,6 +110,8 @@ class Transport:
                         has_key = False
                         continue
                     in_doubt = in_doubt or error.code in IN_DOUBT
+                    # Behind a long queue, its key would grow too old.
+                    call.is_urgent |= in_doubt
                     may_help = await call.prepare_retry(error)
                     has_fresh_key = has_key and stopwatch.elapsed() < _REPEAT_LIMIT
                     if may_help and (has_fresh_key or not in_doubt):
@@ -125,6 +128,7 @@ class _Call:
     """Holds a slot through its attempts, so that a busy store gets fewer requests."""
 
     def __init__(self, transport: Transport, request: Request, timeout: float) -> None:
+        self.is_urgent = request.is_urgent
         self._transport = transport
         self._request = request
         self._session = transport.sessions.current()
@@ -190,7 +194,7 @@ class _Call:
 
     async def _acquire(self) -> bool:
         timeout = self._attempts.time_left() * _QUEUE_SHARE
-        self._has_slot = await self._slots.acquire(timeout, self._request.is_urgent)
+        self._has_slot = await self._slots.acquire(timeout, self.is_urgent)
         return self._has_slot
 
     def _release(self) -> None:
