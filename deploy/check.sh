@@ -5,7 +5,7 @@
 #   deploy/check.sh [BINARY]          default: target/release/firn
 #
 # Needs Docker and Docker Compose, curl, and these ports of the machine free: 8081 to 8085, 6381 to 6385,
-# and 9090 if Prometheus and promtool are installed (they need not be). Settings, from the environment:
+# and 9090 if Prometheus is installed (it need not be). Settings, from the environment:
 #
 #   BASE       the image that ours is based on; default: that of the Dockerfile. Without a registry:
 #              debootstrap --variant=minbase trixie root && tar -C root -c . | docker import - firn-base
@@ -62,17 +62,6 @@ voters() {
 }
 is_cluster_of() { [ "$(voters 1)" = "$1" ]; }
 healthy() { [ "$(docker inspect -f '{{.State.Health.Status}}' "$(compose ps -q "node$1")")" = healthy ]; }
-
-if command -v promtool >/dev/null; then
-    say "rules"
-    promtool check rules "$here/prometheus/alerts.yml" >/dev/null
-    promtool check config "$here/prometheus/prometheus.yml" >/dev/null
-    (cd "$here/prometheus" && promtool test rules alerts_test.yml >/dev/null)
-fi
-if command -v promtool >/dev/null && command -v prometheus >/dev/null; then
-    say "panels and alerts"
-    python3 "$here/prometheus/check.py" "$binary"
-fi
 
 say "image"
 cp "$here/docker/Dockerfile" "$scratch/"

@@ -1,4 +1,4 @@
-# The long runs, and the checks that need root, the git history or other services. CI leaves these out.
+# `cargo xtask long`: the checks that CI leaves out. This workflow has never run; see docs/testing.md.
 name: Nightly
 
 on:
@@ -13,63 +13,43 @@ env:
   CARGO_INCREMENTAL: "0"
 
 jobs:
-  cargo:
-    name: ${{ matrix.task }}
+  long:
+    name: ${{ matrix.name }}
     strategy:
       fail-fast: false
       matrix:
-        task: [long, compat, advisories, arm]
+        include:
+          # The job `packages` builds those with an older glibc.
+          - name: default sizes
+            arguments: --skip packages --skip systemd
+          - name: engine
+            arguments: --full crash model faults properties backup-model loom fuzz
+          - name: simulator
+            arguments: --full sim sim-shards sim-pipelines sim-pipelines-shards sim-long shard-model
+          - name: servers
+            arguments: --full kill cluster redis redis-shards mistakes full-size churn-cluster soak
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
-      # compat builds the earlier releases from the history.
+      # The earlier releases are built from the history.
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: Swatinem/rust-cache@v2
-        with:
-          key: ${{ matrix.task }}
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: sudo apt-get -qq update && sudo apt-get -qq install --yes --no-install-recommends redis-server
-      - run: cargo xtask ${{ matrix.task }}
-      # The cache would keep the directories of these tools without their files.
-      - run: rm -rf target/tools
-
-  packages:
-    uses: ./.github/workflows/packages.yml
-
-  deployment:
-    name: ${{ matrix.task }}
-    strategy:
-      fail-fast: false
-      matrix:
-        task: [kubernetes, alerts]
-    runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - run: cargo build
-      # These create namespaces and mount file systems.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask ${{ matrix.task }} target/debug/firn
-
-  client-examples:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
+      # The runner has Python, Node.js, Maven, a JDK and the .NET SDK.
       - uses: actions/setup-go@v6
         with:
           go-version: stable
           cache: false
-      # The runner has Python, Node.js, Maven, a JDK and the .NET SDK.
-      - run: tests/clients/examples.sh
+      - run: sudo apt-get -qq update
+      - run: sudo apt-get -qq install --yes --no-install-recommends tcl redis-server nginx ruby-sidekiq php-cli php-redis
+      # Some checks create namespaces and mount file systems.
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask long --internet ${{ matrix.arguments }}
+      - if: failure()
+        run: tail -n 100 target/long/*.log
+
+  packages:
+    uses: ./.github/workflows/packages.yml

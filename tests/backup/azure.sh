@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs a command beside a server that speaks as Azure's blobs do, with an empty container:
 #
-#   tests/backup/azure.sh cargo test -p firn-backup cloud -- --ignored
+#   tests/backup/azure.sh cargo xtask object-store
 #
 # The command finds the container's address in FIRN_TEST_BUCKET, and endpoint and credentials in a variable of Azure's
 # tools. The server is azurite from npm, installed once into AZURE_DIR (default: target/azure). AZURE_PORT is the first
@@ -13,6 +13,11 @@ scratch=${AZURE_DIR:-${CARGO_TARGET_DIR:-$root/target}/azure}
 [ $# -gt 0 ] || { echo "name a command to run" >&2; exit 2; }
 [ -d "$scratch/node_modules/azurite" ] ||
     npm install --silent --no-audit --no-fund --prefix "$scratch" azurite@3.37.0 @azure/storage-blob@12
+if [ -z "${ISOLATED:-}" ]; then
+    # The command may build tests, and has no network.
+    cargo fetch --quiet --locked --target host-tuple --manifest-path "$root/Cargo.toml"
+    exec "$root/tests/isolated.sh" sh "$0" "$@"
+fi
 data=$(mktemp -d "$scratch/data.XXXXXX")
 server=
 stop() { [ -z "$server" ] || { kill "$server" 2>/dev/null || true; wait "$server" 2>/dev/null || true; }; }

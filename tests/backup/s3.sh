@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs a command beside a server that speaks S3, with an empty bucket:
 #
-#   tests/backup/s3.sh cargo test -p firn-backup cloud -- --ignored
+#   tests/backup/s3.sh cargo xtask object-store
 #
 # The command finds the bucket's address in FIRN_TEST_BUCKET, and endpoint and credentials in the variables of Amazon's
 # tools. Without a command these are printed, and the server runs until it is interrupted.
@@ -16,6 +16,11 @@ python=$scratch/venv/bin/python
 if ! "$python" -c 'import moto.server' 2>/dev/null; then
     python3 -m venv "$scratch/venv"
     "$python" -m pip install --quiet --disable-pip-version-check 'moto[server]==5.2.7'
+fi
+if [ -z "${ISOLATED:-}" ] && [ $# -gt 0 ]; then
+    # The command may build tests, and has no network.
+    cargo fetch --quiet --locked --target host-tuple --manifest-path "$root/Cargo.toml"
+    exec "$root/tests/isolated.sh" sh "$0" "$@"
 fi
 data=$(mktemp -d "$scratch/data.XXXXXX")
 server=

@@ -1,14 +1,10 @@
 """Talks to a real server with the gRPC library that most of the world uses (grpcio, in C), knowing
 nothing of ours: the messages are learnt by reflection.
 
-    cargo xtask grpc-client
+    grpc_check.py --server HOST:PORT    uses every service of a server that runs
+    grpc_check.py BINARY                starts a server, and stops it while streams are open
 
-does all that is needed. By hand: a Python with grpcio, grpcio-reflection and grpcio-health-checking,
-
-    python3 tests/clients/grpc_check.py target/debug/firn
-
-or, for a server that runs, `--server HOST:PORT`. CLIENT_CA, CLIENT_TOKEN and the other variables of run.sh
-say then whether it is encrypted, and who asks.
+run.sh does both. Its CLIENT_CA, CLIENT_TOKEN and other variables say whether the server is encrypted, and who asks.
 """
 
 import base64
@@ -251,7 +247,6 @@ def serve(firn):
         try:
             line = server.stdout.readline()
             address = dict(word.split("=", 1) for word in line.split()[1:])["http"]
-            exercise(address)
             # A stream that is open when the server stops ends by itself.
             with grpc.insecure_channel(address) as channel:
                 health = health_pb2_grpc.HealthStub(channel)

@@ -20,6 +20,21 @@ scratch=${CLIENTS_DIR:-$target/clients}
 binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 mkdir -p "$scratch"
 scratch=$(cd "$scratch" && pwd)
+has() { command -v "$1" >/dev/null 2>&1; }
+if [ -z "${ISOLATED:-}" ]; then
+    if has python3; then
+        [ -d "$scratch/python" ] || python3 -m venv "$scratch/python"
+        "$scratch/python/bin/pip" install --quiet redis==8.1.0 valkey==6.2.0 \
+            grpcio==1.86.1 grpcio-reflection==1.86.0 grpcio-health-checking==1.86.0
+    fi
+    if has node && has npm; then
+        mkdir -p "$scratch/node"
+        (cd "$scratch/node" && npm install --silent --no-fund --no-audit ioredis@6.0.0 redis@6.3.1 @valkey/valkey-glide@2.5.2 >/dev/null 2>&1)
+    fi
+    CARGO_PROFILE_DEV_DEBUG=false cargo build --quiet --locked --manifest-path "$here/rust/Cargo.toml" \
+        --target-dir "$scratch/rust"
+    exec "$root/tests/isolated.sh" sh "$0" "$binary"
+fi
 data=$(mktemp -d "$scratch/data.XXXXXX")
 server=
 proxy=
@@ -27,7 +42,6 @@ stop() { # pid
     [ -z "$1" ] || { kill "$1" 2>/dev/null || true; wait "$1" 2>/dev/null || true; }
 }
 trap 'stop "$proxy"; stop "$server"; rm -rf "$data"' EXIT
-has() { command -v "$1" >/dev/null 2>&1; }
 
 start() { # flag of `firn serve`...
     : >"$data/ready"
@@ -62,26 +76,17 @@ judge() { # name command...
 
 # What the clients are.
 if has python3; then
-    [ -d "$scratch/python" ] || python3 -m venv "$scratch/python"
     python=$scratch/python/bin/python
-    "$scratch/python/bin/pip" install --quiet redis==8.1.0 valkey==6.2.0 \
-        grpcio==1.86.1 grpcio-reflection==1.86.0 grpcio-health-checking==1.86.0
 else
     python=
 fi
 if has node && has npm; then
-    mkdir -p "$scratch/node"
-    (cd "$scratch/node" && npm install --silent --no-fund --no-audit ioredis@6.0.0 redis@6.3.1 @valkey/valkey-glide@2.5.2 >/dev/null 2>&1)
     export NODE_PATH="$scratch/node/node_modules"
     node=yes
 else
     node=
 fi
-rust() { # client argument...
-    client=$1
-    shift
-    CARGO_TARGET_DIR="$scratch/rust" cargo run --quiet --manifest-path "$here/rust/Cargo.toml" --bin "$client" -- "$@"
-}
+rust=$scratch/rust/debug
 
 # Whoever speaks the protocol of Redis. CLIENT_CA is the file with the authority of the server, if it has
 # certificates; then CLIENT_USER and CLIENT_PASSWORD say who asks, and for HTTP and gRPC also CLIENT_TOKEN, or
@@ -100,7 +105,7 @@ redis_clients() {
     else
         skipped "ioredis, node-redis, valkey-glide" "no node or npm"
     fi
-    judge "redis-rs" rust redis-rs "$port"
+    judge "redis-rs" "$rust/redis-rs" "$port"
     if has redis-cli; then
         judge "redis-cli" sh "$here/redis_cli.sh" "$port"
     else
@@ -118,7 +123,7 @@ our_clients() {
     address=$1
     shift
     judge "firn" sh "$here/firn.sh" "$binary" "$address" "$@"
-    judge "firn-client" rust firn-client "$address"
+    judge "firn-client" "$rust/firn-client" "$address"
     if [ -n "$python" ]; then
         judge "grpcio" "$python" "$here/grpc_check.py" --server "${address#*://}"
     else
@@ -138,6 +143,7 @@ start --data-dir "$data/plain"
 our_clients "http://127.0.0.1:$http"
 curls
 redis_clients
+[ -z "$python" ] || judge "grpcio, while the server stops" "$python" "$here/grpc_check.py" "$binary"
 
 if ! has openssl; then
     skipped "everything with certificates" "no openssl"

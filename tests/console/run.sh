@@ -28,6 +28,6 @@ fi
 cp "$here"/*.mjs .
 status=0
 for test in ${CONSOLE_TESTS:-console.mjs browser.mjs shards.mjs}; do
-    node "$test" "$binary" "$browser" || status=1
+    "$root/tests/isolated.sh" node "$test" "$binary" "$browser" || status=1
 done
 exit $status

@@ -32,6 +32,32 @@ mover=${RANGE_MOVER:-}
 binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 mkdir -p "$scratch"
 scratch=$(cd "$scratch" && pwd)
+python=$scratch/python/bin/python
+arq=$scratch/arq/bin/python
+has() { command -v "$1" >/dev/null 2>&1; }
+if [ -z "${ISOLATED:-}" ]; then
+    if has python3; then
+        [ -x "$python" ] || python3 -m venv "$scratch/python"
+        "$python" -m pip install --quiet redis==8.2.1 celery==5.7.0 rq==3.1.0 Flask-Limiter==4.1.1 \
+            Flask==3.1.3 django-redis==7.0.0 Django==5.2.20 dramatiq==2.2.1 huey==3.5.5 pytest==9.2.0 \
+            pytest-asyncio==1.5.0
+        # It wants an older redis-py than the others.
+        [ -x "$arq" ] || python3 -m venv "$scratch/arq"
+        "$arq" -m pip install --quiet redis==5.3.1 arq==0.28.0
+        # Only the source distribution has the tests.
+        if [ ! -d "$scratch/redis-8.2.1" ]; then
+            "$python" -m pip download --quiet --no-deps --no-binary redis --dest "$scratch" redis==8.2.1
+            tar -xzf "$scratch/redis-8.2.1.tar.gz" -C "$scratch"
+        fi
+    fi
+    if has node && has npm; then
+        mkdir -p "$scratch/node"
+        (cd "$scratch/node" && npm install --silent --no-fund --no-audit bullmq@6.7.12 ioredis@6.2.0 redis@6.4.0 \
+            rate-limiter-flexible@11.6.2 redlock@4.2.0 socket.io@4.8.4 socket.io-client@4.8.4 \
+            @socket.io/redis-streams-adapter@0.3.1 @socket.io/redis-adapter@8.3.0 >/dev/null 2>&1)
+    fi
+    exec "$root/tests/isolated.sh" sh "$0" "$binary"
+fi
 data=$(mktemp -d "$scratch/data.XXXXXX")
 started= # servers, by pid
 watcher=
@@ -42,7 +68,6 @@ stop() { # pid...
 }
 trap 'stop $moving $watcher $started; rm -rf "$data"' EXIT
 trap 'exit 1' INT TERM
-has() { command -v "$1" >/dev/null 2>&1; }
 
 within() { # tenths of a second, command...
     tries=$1
@@ -236,24 +261,8 @@ everywhere() { on "redis firn cluster" "$@"; } # name, command...
 
 # What the programs are.
 chosen() { case " $programs " in *" $1 "*) ;; *) return 1 ;; esac; }
-if has python3; then
-    python=$scratch/python/bin/python
-    arq=$scratch/arq/bin/python
-    [ -x "$python" ] || python3 -m venv "$scratch/python"
-    "$python" -m pip install --quiet redis==8.2.1 celery==5.7.0 rq==3.1.0 Flask-Limiter==4.1.1 \
-        Flask==3.1.3 django-redis==7.0.0 Django==5.2.20 dramatiq==2.2.1 huey==3.5.5 pytest==9.2.0 \
-        pytest-asyncio==1.5.0
-    # It wants an older redis-py than the others.
-    [ -x "$arq" ] || python3 -m venv "$scratch/arq"
-    "$arq" -m pip install --quiet redis==5.3.1 arq==0.28.0
-else
-    python= arq=
-fi
+has python3 || python= arq=
 if has node && has npm; then
-    mkdir -p "$scratch/node"
-    (cd "$scratch/node" && npm install --silent --no-fund --no-audit bullmq@6.7.12 ioredis@6.2.0 redis@6.4.0 \
-        rate-limiter-flexible@11.6.2 redlock@4.2.0 socket.io@4.8.4 socket.io-client@4.8.4 \
-        @socket.io/redis-streams-adapter@0.3.1 @socket.io/redis-adapter@8.3.0 >/dev/null 2>&1)
     export NODE_PATH="$scratch/node/node_modules"
     node=yes
 else
@@ -280,11 +289,7 @@ python_program dramatiq "dramatiq" dramatiq_jobs.py
 python_program huey "huey" huey_jobs.py
 if chosen celery && [ -n "$python" ]; then on failover "Celery by Sentinel" "$python" "$here/celery_jobs.py"; fi
 if chosen redis_py_cache && [ -n "$python" ]; then
-    # Only the source distribution has the tests. Every address that they use must be one of our servers.
-    if [ ! -d "$scratch/redis-8.2.1" ]; then
-        "$python" -m pip download --quiet --no-deps --no-binary redis --dest "$scratch" redis==8.2.1
-        tar -xzf "$scratch/redis-8.2.1.tar.gz" -C "$scratch"
-    fi
+    # Every address that the tests use must be one of our servers.
     on "firn nodes" "redis-py cache tests" sh -ec '
         cd "$1"
         for port in ${PORTS:-${REDIS_URL##*:}}; do

@@ -14,7 +14,7 @@
 # which ranges move take that of firn, and known-shards.txt that of known.txt, whose tests are skipped. The tests of
 # several databases run too.
 #
-# Needs tclsh, git, and a redis-server of the release that firn reports, 7.4. The suites are cloned from REDIS_GIT
+# Needs tclsh, git, and as REDIS_SERVER the release that firn reports, 7.4. The suites are cloned from REDIS_GIT
 # (default: Redis's repository) into the scratch directory, REDIS_DIR (default: target/redis); or name a directory
 # that has them with REDIS_SOURCE. Output of the tests is kept there under results/. REDIS_LIMIT is how many
 # seconds a test may take (default: 120; a unit ten times as long), REDIS_PORT the first port to try.
@@ -52,6 +52,7 @@ if [ $# = 0 ]; then
             set -- "$@" unit/tracking unit/pause unit/acl unit/auth unit/info unit/type/hash-field-expire
     fi
 fi
+redis=${REDIS_SERVER:-redis-server}
 limit=${REDIS_LIMIT:-120}
 port=${REDIS_PORT:-23000}
 mover=${RANGE_MOVER:-}
@@ -62,11 +63,11 @@ else
     subject=firn reference=redis known=known.txt results=results databases=--singledb
 fi
 has() { command -v "$1" >/dev/null 2>&1; }
-for tool in tclsh $([ -n "$short$mover" ] || echo redis-server); do
+for tool in tclsh $([ -n "$short$mover" ] || echo "$redis"); do
     has "$tool" || { echo "$tool is not installed"; exit 2; }
 done
-if [ -z "$short$mover" ] && ! redis-server --version | grep -Fq "v=$release."; then
-    echo "the suites are those of Redis $release: put a redis-server $release first on PATH, or pass --short"
+if [ -z "$short$mover" ] && ! "$redis" --version | grep -Fq "v=$release."; then
+    echo "the suites are those of Redis $release: set REDIS_SERVER to a redis-server $release, or pass --short"
     exit 2
 fi
 [ -x "$binary" ] || cargo build --release --manifest-path "$root/Cargo.toml"
@@ -74,6 +75,10 @@ binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 scratch=${REDIS_DIR:-$target/redis}
 mkdir -p "$scratch/$results"
 scratch=$(cd "$scratch" && pwd)
+source=${REDIS_SOURCE:-$scratch/source-$tag}
+[ -d "$source" ] || git -c advice.detachedHead=false clone --quiet --depth 1 --branch "$tag" \
+    "${REDIS_GIT:-https://github.com/redis/redis}" "$source"
+[ -n "${ISOLATED:-}" ] || exec "$root/tests/isolated.sh" sh "$0" ${short:+--short} "$binary" "$@"
 data=$(mktemp -d "$scratch/data.XXXXXX")
 server=
 tests=
@@ -85,9 +90,6 @@ stop() { # pid
 trap 'stop "$tests"; stop "$moving"; stop "$server"; stop "$first_shard"; rm -rf "$data"' EXIT
 trap 'exit 130' INT TERM
 
-source=${REDIS_SOURCE:-$scratch/source-$tag}
-[ -d "$source" ] || git -c advice.detachedHead=false clone --quiet --depth 1 --branch "$tag" \
-    "${REDIS_GIT:-https://github.com/redis/redis}" "$source"
 # A test that fails leaves scripts that run on, and connections that are within MULTI or wait for a key, and
 # those behind it would fail for that: in our copy they find none.
 suites=$data/suites
@@ -146,7 +148,7 @@ start() { # redis, firn, cluster or shards, empty
             [ -z "$server" ] || port=$((port + 2)) # somebody has that port
             : >"$data/log"
             if [ "$1" = redis ]; then
-                redis-server --bind 127.0.0.1 --port "$port" --dir "$data/server" --save '' \
+                "$redis" --bind 127.0.0.1 --port "$port" --dir "$data/server" --save '' \
                     --enable-debug-command local >"$data/log" 2>&1 &
             elif [ "$1" != firn ]; then
                 "$binary" serve --data-dir "$data/server/data" --http "127.0.0.1:$((port + 1))" \

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use crate::{Result, cargo_command, file_error, redis, run, target, tools};
 
-const TARGET: &str = "aarch64-unknown-linux-gnu";
+pub(crate) const TARGET: &str = "aarch64-unknown-linux-gnu";
 const COMPILER: &str = "aarch64-linux-gnu-gcc";
 const EMULATOR: &str = "qemu-aarch64";
 /// Where the packages of the cross compiler put the libraries for ARM.

@@ -88,7 +88,7 @@ fn c_sources() -> Result {
     run("cppcheck", cppcheck.arg(SOURCE))
 }
 
-/// Runs these checks of deny.toml. That of `advisories` needs access to GitHub, so only the nightly workflow runs it.
+/// Runs these checks of deny.toml. That of `advisories` needs access to GitHub, so CI leaves it out.
 pub(crate) fn deny(checks: &[&str]) -> Result {
     let mut deny = Command::new(tools::CARGO_DENY.find_or_install()?);
     deny.args(["check", "--hide-inclusion-graph"]);

@@ -13,8 +13,8 @@ use serde_json::Value;
 use crate::background::Background;
 use crate::steps::Steps;
 use crate::{
-    Result, cargo_command, check, file_error, fuzz, long, root, run, stdout, test_times, tools,
-    variable, workspace_command,
+    Result, cargo_command, check, file_error, fuzz, long_tests, root, run, stdout, test_times,
+    tools, variable, workspace_command,
 };
 
 /// Where nextest reports the time of each test.
@@ -32,7 +32,7 @@ pub(crate) fn run_parts(args: &[&str]) -> Result {
         [] => run_all_parts(&mut steps)?,
         ["checks"] => check::run_steps(&mut steps),
         ["tests"] => run_tests(&mut steps),
-        ["loom"] => return long::loom(&["--preemptions", LOOM_PREEMPTIONS]),
+        ["loom"] => return long_tests::loom(&["--preemptions", LOOM_PREEMPTIONS]),
         _ => return Err("ci takes one of checks, tests and loom, or nothing".into()),
     }
     steps.finish()
@@ -115,7 +115,7 @@ pub(crate) fn pool(args: &[&str]) -> Result {
 /// `cargo xtask full-size`: the pool, with the full form of the tests that have a short one.
 pub(crate) fn full_size_pool(args: &[&str]) -> Result {
     let mut nextest = nextest("run --profile full-size")?;
-    long::set_variables(&mut nextest);
+    long_tests::set_variables(&mut nextest);
     run_pool(nextest, args)
 }
 
@@ -138,7 +138,7 @@ fn run_with_temporary_dir(step_name: &str, command: &mut Command) -> Result {
 }
 
 /// Creates a directory that did not exist before, so that everything in it may be deleted.
-fn create_temporary_dir() -> Result<PathBuf> {
+pub(crate) fn create_temporary_dir() -> Result<PathBuf> {
     let mut number = 0;
     loop {
         let path = env::temp_dir().join(format!("firn-tests-{number}"));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::tools::install_from_conda_forge;
-use crate::{Result, build_firn, file_error, run, target};
+use crate::{Result, build_firn, file_error, isolated, redis, run, target};
 
 /// Runs `tests/clients/run.sh`, which builds the server unless `args` names a binary.
 pub(crate) fn clients(args: &[&str]) -> Result {
@@ -32,10 +32,8 @@ pub(crate) fn failover(args: &[&str]) -> Result {
     if args.is_empty() {
         script.arg(build_firn()?);
     }
-    run(
-        "failover",
-        script.env("NODE_PATH", libraries.join("node_modules")),
-    )
+    script.env("NODE_PATH", libraries.join("node_modules"));
+    run("failover", &mut isolated(&script))
 }
 
 /// Runs `tests/clients/generated/run.sh`.
@@ -66,22 +64,19 @@ pub(crate) fn search_suites(args: &[&str]) -> Result {
     run("search-suites", script.arg(directory).args(suites))
 }
 
-pub(crate) fn grpc() -> Result {
-    let packages = ["grpcio", "grpcio-reflection", "grpcio-health-checking"];
-    let mut script = Command::new(virtualenv("grpc-client", &packages)?);
-    script.arg("tests/clients/grpc_check.py");
-    run("grpc-client", script.arg(build_firn()?))
-}
-
 pub(crate) fn http_fuzz(args: &[&str]) -> Result {
+    let (binary, args) = match args {
+        [path, rest @ ..] if !path.starts_with("--") => (redis::binary(path)?, rest),
+        _ => (build_firn()?, args),
+    };
     let examples = match *args {
         [] => "200",
         ["--examples", number] if number.parse::<u32>().is_ok() => number,
-        _ => return Err("http-fuzz takes --examples N".into()),
+        _ => return Err("http-fuzz takes a binary and --examples N".into()),
     };
     let mut script = Command::new(virtualenv("http-fuzz", &["schemathesis"])?);
     script.arg("tests/clients/http_fuzz.py");
-    run("http-fuzz", script.arg(build_firn()?).arg(examples))
+    run("http-fuzz", &mut isolated(script.arg(binary).arg(examples)))
 }
 
 /// Creates a Python virtual environment with `packages` on first use, and returns its interpreter.

@@ -1,57 +1,73 @@
 //! `cargo xtask compat`: checks this build against earlier releases.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::{Result, cargo_command, file_error, root, run, stdout, target, tools};
+use crate::{
+    Result, cargo_command, file_error, lock, long_tests, root, run, source_files, target, tools,
+};
 
-/// The commits of the releases. `tests/it/upgrade/releases.rs` names the same six.
-const FIRST_RELEASE: &str = "f80d08f";
-const SECOND_RELEASE: &str = "85ffdcf";
-const THIRD_RELEASE: &str = "ca96fc6";
-const FOURTH_RELEASE: &str = "9cb12102";
-const FIFTH_RELEASE: &str = "4d1be250";
 const PREVIOUS_RELEASE: &str = "6a604d8a";
+
+/// Each release's flag, its variable in `tests/it/upgrade/releases.rs`, and its commit.
+const RELEASES: [(&str, &str, &str); 6] = [
+    ("--old", "FIRN_PREVIOUS_RELEASE", PREVIOUS_RELEASE),
+    ("--fifth", "FIRN_FIFTH_RELEASE", "4d1be250"),
+    ("--fourth", "FIRN_FOURTH_RELEASE", "9cb12102"),
+    ("--third", "FIRN_THIRD_RELEASE", "ca96fc6"),
+    ("--second", "FIRN_SECOND_RELEASE", "85ffdcf"),
+    ("--first", "FIRN_FIRST_RELEASE", "f80d08f"),
+];
+
+/// Replaces the profiles of the releases, so that all share their dependencies. It optimizes only what the tests
+/// would wait for.
+const PROFILE: &str = r#"
+[profile.dev]
+debug = false
+incremental = false
+
+[profile.dev.package]
+argon2.opt-level = 2
+blake2.opt-level = 2
+crc32c.opt-level = 2
+lz4_flex.opt-level = 2
+xxhash-rust.opt-level = 2
+"#;
 
 /// The crates whose public API must stay compatible.
 const PUBLIC_CRATES: [&str; 4] = ["firn-engine", "firn-client", "firn-io", "firn-api"];
 
 pub(crate) fn check(args: &[&str]) -> Result {
-    let mut previous = None;
-    let mut fifth = None;
-    let mut fourth = None;
-    let mut third = None;
-    let mut second = None;
-    let mut first = None;
+    let mut given = BTreeMap::new();
     let mut only = None;
     for pair in args.chunks(2) {
         match *pair {
-            ["--old", file] => previous = Some(file),
-            ["--fifth", file] => fifth = Some(file),
-            ["--fourth", file] => fourth = Some(file),
-            ["--third", file] => third = Some(file),
-            ["--second", file] => second = Some(file),
-            ["--first", file] => first = Some(file),
-            ["--only", part @ ("cluster" | "api")] => only = Some(part),
+            ["--only", part @ ("releases" | "cluster" | "api")] => only = Some(part),
+            [flag, file] if RELEASES.iter().any(|release| release.0 == flag) => {
+                given.insert(flag, file);
+            }
             _ => {
-                let usage = "compat takes --old, --fifth, --fourth, --third, --second and --first FILE, and \
-                             --only cluster|api";
-                return Err(usage.into());
+                return Err(format!(
+                    "compat does not take {}; see `cargo xtask help`",
+                    pair.join(" ")
+                ));
             }
         }
     }
-    if only != Some("api") {
-        let mut tests = cargo_command("test --test command -- --ignored --nocapture compat::");
-        tests.env("FIRN_PREVIOUS_RELEASE", binary(PREVIOUS_RELEASE, previous)?);
-        tests.env("FIRN_FIFTH_RELEASE", binary(FIFTH_RELEASE, fifth)?);
-        tests.env("FIRN_FOURTH_RELEASE", binary(FOURTH_RELEASE, fourth)?);
-        tests.env("FIRN_THIRD_RELEASE", binary(THIRD_RELEASE, third)?);
-        tests.env("FIRN_SECOND_RELEASE", binary(SECOND_RELEASE, second)?);
-        tests.env("FIRN_FIRST_RELEASE", binary(FIRST_RELEASE, first)?);
-        crate::long::run_tests("mixed versions", tests.env("RUST_TEST_THREADS", "1"))?;
+    if only == Some("api") {
+        return public_api();
     }
-    if only != Some("cluster") {
+    let mut tests = cargo_command("test --test command -- --ignored --nocapture compat::");
+    for (flag, variable, commit) in RELEASES {
+        tests.env(variable, binary(commit, given.get(flag).copied())?);
+    }
+    if only != Some("releases") {
+        long_tests::allow_time(&mut tests);
+        long_tests::run_tests("mixed versions", tests.env("RUST_TEST_THREADS", "1"))?;
+    }
+    if only.is_none() {
         public_api()?;
     }
     Ok(())
@@ -84,18 +100,9 @@ fn public_api() -> Result {
 /// break, and would not compare its fields and methods.
 fn unhidden_copy() -> Result<PathBuf> {
     let dir = target("compat").join("current");
-    let files = stdout(Command::new("git").args([
-        "ls-files",
-        "-z",
-        "--cached",
-        "--others",
-        "--exclude-standard",
-    ]))?;
-    for name in files.split('\0') {
-        let (from, to) = (root().join(name), dir.join(name));
-        if !from.is_file() {
-            continue;
-        }
+    for name in source_files()? {
+        let from = root().join(&name);
+        let to = dir.join(&name);
         let parent = to.parent().unwrap_or(&dir);
         fs::create_dir_all(parent).map_err(file_error(parent))?;
         if name.ends_with(".rs") {
@@ -114,21 +121,28 @@ fn binary(commit: &str, given: Option<&str>) -> Result<PathBuf> {
         return fs::canonicalize(file).map_err(file_error(file.as_ref()));
     }
     let binary = target("compat").join(format!("firn-{commit}"));
+    let _lock = lock("compat")?;
     if !binary.exists() {
-        // Each release has its own target directory: cargo would take the crates of one for those of the other.
-        let source = checkout(commit)?;
+        let manifest = checkout(commit)?.join("Cargo.toml");
+        let text = fs::read_to_string(&manifest).map_err(file_error(&manifest))?;
+        fs::write(&manifest, without_profiles(&text) + PROFILE).map_err(file_error(&manifest))?;
+        let shared = target("compat").join("target");
         let mut build = cargo_command("build --locked --bin firn --manifest-path");
-        build.arg(source.join("Cargo.toml"));
-        build.arg("--target-dir").arg(source.join("target"));
-        build.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0");
-        build.env("CARGO_PROFILE_DEV_DEBUG", "false");
+        build.arg(manifest).arg("--target-dir").arg(&shared);
         run(
             &format!("build {commit}"),
             build.env("CARGO_INCREMENTAL", "0"),
         )?;
-        fs::rename(source.join("target/debug/firn"), &binary).map_err(file_error(&binary))?;
+        fs::rename(shared.join("debug/firn"), &binary).map_err(file_error(&binary))?;
     }
     Ok(binary)
+}
+
+fn without_profiles(manifest: &str) -> String {
+    let tables = manifest
+        .split("\n[")
+        .filter(|table| !table.starts_with("profile."));
+    Vec::from_iter(tables).join("\n[")
 }
 
 /// Extracts the source of a commit below the target directory.
@@ -141,7 +155,8 @@ fn checkout(commit: &str) -> Result<PathBuf> {
     run(&format!("export {commit}"), &mut git)
         .map_err(|error| format!("{error}; in a shallow clone, run `git fetch --unshallow`"))?;
     let mut tar = Command::new("tar");
-    tar.arg("-xf").arg(&archive).arg("-C").arg(&dir);
+    // The files get the current time. Otherwise cargo would take the built crates of another release for these.
+    tar.arg("-xmf").arg(&archive).arg("-C").arg(&dir);
     run(&format!("extract {commit}"), &mut tar)?;
     fs::remove_file(&archive).map_err(file_error(&archive))?;
     Ok(dir)

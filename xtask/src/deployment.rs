@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use crate::tools::{self, Toolset};
-use crate::{Result, build_firn, chart, clients, redis, run};
+use crate::{Result, build_firn, chart, clients, isolated, redis, run};
 
 const KUBERNETES: Toolset = Toolset {
     name: "kubernetes",
@@ -40,9 +40,17 @@ pub(crate) fn alerts(args: &[&str]) -> Result {
     let firn = binary("alerts", args)?;
     // The package on conda-forge has no promtool.
     let tools = tools::unpack_from_debian("prometheus", &["prometheus", "promtool"])?;
-    let mut python = tools.command("python3");
-    python.args(["-B", "tests/monitoring/alerts.py"]);
-    run("alerts", python.arg(firn))
+    // This also checks the rules that the file names.
+    let config = ["check", "config", "deploy/prometheus/prometheus.yml"];
+    run("promtool", tools.command("promtool").args(config))?;
+    for script in ["deploy/prometheus/check.py", "tests/monitoring/alerts.py"] {
+        let mut python = tools.command("python3");
+        run(
+            script,
+            &mut isolated(python.args(["-B", script]).arg(&firn)),
+        )?;
+    }
+    Ok(())
 }
 
 /// The `firn` that `args` names, or else a debug build.

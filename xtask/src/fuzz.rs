@@ -4,8 +4,7 @@ use std::process::Command;
 use std::{env, fs};
 
 use crate::{
-    RELEASE_STRIP, Result, cargo_command, file_error, root, run, take_flag, target,
-    workspace_command,
+    RELEASE_STRIP, Result, build_tool, cargo_command, file_error, root, run, take_flag, target,
 };
 
 /// The compiler flags that cargo-fuzz uses.
@@ -24,10 +23,7 @@ pub(crate) fn fuzz(args: &[&str]) -> Result {
     let mut fuzzer = if release {
         cargo_command("run --quiet --release --package firn-fuzz --bin firn-fuzz --")
     } else {
-        // Naming a test makes cargo resolve features as for CI's tests, whose build this then reuses.
-        let mut build = workspace_command("build --test tidy --bin firn-fuzz");
-        run("build", &mut build)?;
-        Command::new(target("debug").join("firn-fuzz"))
+        Command::new(build_tool("firn-fuzz")?)
     };
     fuzzer.env(RELEASE_STRIP, "false");
     run("fuzz", fuzzer.args(args))

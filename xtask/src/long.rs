@@ -1,348 +1,322 @@
-//! Long runs of the randomized tests, and the tests that are too slow for CI.
+//! `cargo xtask long`: runs every check of [`table`] that this machine can run.
+//!
+//! * Each selected check is reported: as passed, as failed, or as skipped with the reason.
+//! * A pass counts only for the source, the binary and the size that it ran with. See [`record`].
+//! * An interruption loses only the checks that were running.
 
-use std::env;
-use std::process::{Command, Stdio};
-use std::time::SystemTime;
+mod needs;
+mod options;
+mod process;
+mod record;
+mod table;
 
-use crate::steps::Steps;
-use crate::{
-    RELEASE_STRIP, Result, cargo_command, ci, fuzz, redis, run, stdout, take_flag, target,
-};
+use std::path::PathBuf;
+use std::sync::{Mutex, OnceLock};
+use std::time::Instant;
+use std::{env, thread};
 
-/// [`RELEASE_STRIP`] does not reach this package, which has a setting of its own.
-const KEEP_SYMBOLS_OF_FIRN: &str = "profile.release.package.firn.strip=false";
+use self::options::Options;
+use self::record::{Record, hash_of_files, hash_of_source};
+use self::table::{BINARY, Check, Lane};
+use crate::{Result, cargo_command, run, target};
 
-/// Time limit of a long run in seconds, unless `TEST_TIMEOUT_SECS` sets another. See `.cargo/config.toml`.
-const TIMEOUT_SECS: &str = "86400";
+enum Verdict {
+    Passed { seconds: u64 },
+    PassedEarlier { seconds: u64 },
+    Skipped(String),
+    Failed(String),
+}
 
-/// The seeds that `cargo xtask long` runs in the simulator, with and without shards.
-const SIM_SEEDS: u64 = 1_000;
-const SECONDS_PER_DAY: u64 = 86_400;
-
-/// The only flag whose value is not a number.
-const BINARY: &str = "--binary";
-
-/// Tests whose length or seed is set by environment variables.
-pub(crate) struct LongTest {
+struct Outcome {
     name: &'static str,
-    /// The arguments of `cargo test` that select the test binaries.
-    binaries: &'static str,
-    /// The arguments of the test binaries that select the tests.
-    filter: &'static str,
-    /// Command-line flag, environment variable, and default value.
-    settings: &'static [(&'static str, &'static str, Option<&'static str>)],
+    verdict: Verdict,
+    /// The parts that the check left out, with its reasons.
+    skipped_parts: Vec<String>,
 }
 
-pub(crate) const CRASH: LongTest = LongTest {
-    name: "crash",
-    binaries: "--test engine",
-    filter: "--include-ignored crash::",
-    settings: &[
-        ("--points", "FIRN_CRASH_POINTS", Some("100000")),
-        ("--seed", "FIRN_CRASH_SEED", None),
-    ],
-};
-
-pub(crate) const MODEL: LongTest = LongTest {
-    name: "model",
-    binaries: "--test engine",
-    filter: "--include-ignored model::",
-    settings: &[
-        ("--seeds", "FIRN_MODEL_SEEDS", Some("300")),
-        ("--seed", "FIRN_MODEL_SEED", None),
-    ],
-};
-
-pub(crate) const FAULTS: LongTest = LongTest {
-    name: "faults",
-    binaries: "--test engine",
-    filter: "--include-ignored faults::",
-    settings: &[("--points", "FIRN_FAULT_POINTS", Some("100000"))],
-};
-
-pub(crate) const KILL: LongTest = LongTest {
-    name: "kill",
-    binaries: "--test command",
-    filter: "--include-ignored kill::",
-    settings: &[
-        ("--rounds", "FIRN_KILL_ROUNDS", Some("200")),
-        ("--seed", "FIRN_KILL_SEED", None),
-    ],
-};
-
-const CLUSTER: LongTest = LongTest {
-    name: "cluster",
-    binaries: "--test command",
-    filter: "--ignored cluster::failover::faults::",
-    settings: &[("--seconds", "FIRN_CLUSTER_SECONDS", Some("5"))],
-};
-
-const PRIVILEGED_CLUSTER: LongTest = LongTest {
-    filter: "--ignored cluster::failover::privileged::",
-    ..CLUSTER
-};
-
-pub(crate) const SHARDS: LongTest = LongTest {
-    name: "shards",
-    binaries: "--test command",
-    filter: "--ignored shards::failover::privileged::",
-    settings: &[
-        ("--seconds", "FIRN_SHARDS_SECONDS", Some("1800")),
-        ("--seed", "FIRN_SHARDS_SEED", None),
-    ],
-};
-
-/// Selects every ignored test whose name contains `_redis`.
-pub(crate) const REDIS: LongTest = LongTest {
-    name: "redis",
-    binaries: "--test server --test cluster --test command",
-    filter: "--ignored _redis",
-    settings: &[
-        ("--commands", "RESP_COMMANDS", Some("200000")),
-        ("--seed", "RESP_SEED", None),
-        ("--scale", "MIGRATION_SCALE", Some("10")),
-        (BINARY, "RESP_BINARY", None),
-    ],
-};
-
-pub(crate) const SHARDED_REDIS: LongTest = LongTest {
-    name: "redis --shards",
-    binaries: "--test command",
-    filter: "--ignored differential::two_shards",
-    settings: &[
-        ("--commands", "RESP_COMMANDS", Some("200000")),
-        ("--seed", "RESP_SEED", None),
-        (BINARY, "RESP_BINARY", None),
-    ],
-};
-
-const MISTAKES: LongTest = LongTest {
-    name: "operator mistakes",
-    binaries: "--test command",
-    filter: "--include-ignored mistakes::",
-    settings: &[("--seeds", "MISTAKE_SEEDS", Some("0..3"))],
-};
-
-const BACKUPS: LongTest = LongTest {
-    name: "backups",
-    binaries: "--test backup",
-    filter: "--include-ignored model::",
-    settings: &[("--seeds", "BACKUP_SEEDS", Some("0..100"))],
-};
-
-const PROPERTIES: LongTest = LongTest {
-    name: "properties of the engine",
-    binaries: "--package firn-engine --features zstd --lib",
-    filter: "--include-ignored",
-    settings: &[("--cases", "PROPTEST_CASES", Some("3000"))],
-};
-
-impl LongTest {
-    pub(crate) fn run(&self, args: &[&str]) -> Result {
-        let (release, args) = take_flag(args, "--release");
-        let mut command = long_command(&format!("test {}", self.binaries));
-        if release {
-            command.args(["--release", "--config", KEEP_SYMBOLS_OF_FIRN]);
-        }
-        command
-            .args(["--", "--nocapture"])
-            .args(self.filter.split(' '));
-        for (_, variable, default) in self.settings {
-            command.envs(default.map(|value| (variable, value)));
-        }
-        for pair in args.chunks(2) {
-            let flag = pair[0];
-            let Some((_, variable, _)) = self.settings.iter().find(|row| row.0 == flag) else {
-                return Err(format!(
-                    "{} has no flag {flag}; see `cargo xtask help`",
-                    self.name
-                ));
-            };
-            if flag == BINARY {
-                let path = pair.get(1).ok_or(format!("{flag} needs a file"))?;
-                command.env(variable, redis::binary(path)?);
-                continue;
-            }
-            let number = pair.get(1).filter(|text| text.parse::<u64>().is_ok());
-            command.env(variable, number.ok_or(format!("{flag} needs a number"))?);
-        }
-        run_tests(self.name, &mut command)
-    }
-}
-
-/// A cargo command whose tests may run for longer than those of `cargo test`.
-fn long_command(args: &str) -> Command {
-    let mut command = cargo_command(args);
-    set_variables(&mut command);
-    command
-}
-
-/// Gives tests their full size, proptest's better generator, and time.
-pub(crate) fn set_variables(command: &mut Command) {
-    command.env("FULL_SIZE_TESTS", "1");
-    command.env("FIRN_RECLAIM_SEEDS", "60");
-    command.env(RELEASE_STRIP, "false");
-    command.env("PROPTEST_RNG_ALGORITHM", "cc");
-    if env::var_os("TEST_TIMEOUT_SECS").is_none() {
-        command.env("TEST_TIMEOUT_SECS", TIMEOUT_SECS);
-    }
-}
-
-/// Runs a `cargo test` command as one step. Unlike cargo, it fails if the filter selects no test.
-pub(crate) fn run_tests(step_name: &str, command: &mut Command) -> Result {
-    let mut list = Command::new(command.get_program());
-    list.args(command.get_args());
-    if !command.get_args().any(|arg| arg == "--") {
-        list.arg("--");
-    }
-    for (name, value) in command.get_envs() {
-        match value {
-            Some(value) => list.env(name, value),
-            None => list.env_remove(name),
+impl Outcome {
+    fn new(check: &Check, verdict: Verdict) -> Self {
+        let skipped_parts = match verdict {
+            Verdict::Skipped(_) => Vec::new(),
+            _ => record_of(check).skipped_parts(),
         };
+        Self {
+            name: check.name,
+            verdict,
+            skipped_parts,
+        }
     }
-    let names = stdout(list.arg("--list").stderr(Stdio::inherit()))?;
-    if !names.lines().any(|line| line.ends_with(": test")) {
-        let args = Vec::from_iter(command.get_args());
-        return Err(format!(
-            "{step_name}: {args:?} selects no test; correct the filter in xtask"
-        ));
+
+    fn print(&self) {
+        let name = self.name;
+        match &self.verdict {
+            Verdict::Passed { seconds } => println!("passed   {name}: {seconds} s"),
+            Verdict::PassedEarlier { seconds } => {
+                println!("passed   {name}: {seconds} s, in an earlier run")
+            }
+            Verdict::Skipped(reason) => println!("skipped  {name}: {reason}"),
+            Verdict::Failed(reason) => println!("FAILED   {name}: {reason}"),
+        }
+        for part in &self.skipped_parts {
+            println!("skipped  a part of {name}: {part}");
+        }
     }
-    run(step_name, command)
 }
 
-/// `cargo xtask long`.
+struct Run {
+    options: Options,
+    /// Read at the start, because cargo may replace the file.
+    xtask: PathBuf,
+    source_hash: u64,
+    /// `None` if the binary is built from the source.
+    binary_hash: Option<u64>,
+    binary: OnceLock<Result<PathBuf>>,
+}
+
 pub(crate) fn run_all(args: &[&str]) -> Result {
-    if !matches!(args, [] | ["--release"]) {
-        return Err("long takes only --release".into());
+    let run = Run::new(Options::parse(args)?)?;
+    let mut outcomes = Vec::new();
+    let mut pending = Vec::new();
+    for check in run.options.selected() {
+        match run.verdict_without_running(check) {
+            Some(verdict) => outcomes.push(Outcome::new(check, verdict)),
+            None => pending.push(check),
+        }
     }
-    let mut steps = Steps::default();
-    for test in [
-        CRASH,
-        MODEL,
-        FAULTS,
-        KILL,
-        CLUSTER,
-        REDIS,
-        SHARDED_REDIS,
-        MISTAKES,
-        BACKUPS,
-        PROPERTIES,
-    ] {
-        steps.run(test.name, || test.run(args));
+    if run.options.only_lists {
+        for check in pending {
+            println!("to run   {}: {}", check.name, run.command_line(check));
+        }
+        outcomes.iter().for_each(Outcome::print);
+        return Ok(());
     }
-    steps.run("full size", || ci::full_size_pool(args));
-    steps.run("shard model", || long_tests_of("--package firn-model"));
-    steps.run("simulator's long tests", || {
-        long_tests_of("--profile sim --package firn-sim")
-    });
-    let from = first_seed_of_today().to_string();
-    let seeds = SIM_SEEDS.to_string();
-    steps.run("sim", || {
-        sim(&["--from", &from, "--seeds", &seeds, "--nodes", "mix"])
-    });
-    steps.run("sim --shards", || {
-        sim(&["--from", &from, "--seeds", &seeds, "--shards"])
-    });
-    steps.run("sim --pipelines", || {
-        sim(&["--from", &from, "--seeds", &seeds, "--pipelines"])
-    });
-    steps.run("sim --pipelines --shards", || {
-        sim(&[
-            "--from",
-            &from,
-            "--seeds",
-            &seeds,
-            "--pipelines",
-            "--shards",
-        ])
-    });
-    steps.run("sim --planted", || sim(&["--planted"]));
-    steps.run("loom", || loom(&[]));
-    steps.run("fuzz", || {
-        fuzz::fuzz(&[args, &["--seconds", "300"]].concat())
-    });
-    steps.finish()
+    outcomes.extend(run.run_lanes(&pending));
+    summarize(outcomes, &run.options)
 }
 
-/// Each day has seeds of its own, so that nightly runs do not repeat each other.
-fn first_seed_of_today() -> u64 {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    now.as_secs() / SECONDS_PER_DAY * SIM_SEEDS
-}
+impl Run {
+    fn new(options: Options) -> Result<Self> {
+        Ok(Self {
+            xtask: env::current_exe().map_err(|error| format!("xtask: {error}"))?,
+            source_hash: hash_of_source()?,
+            binary_hash: hash_of_binary(&options)?,
+            binary: OnceLock::new(),
+            options,
+        })
+    }
 
-/// Runs the tests in modules named `long` of a package that `cargo test` leaves out.
-fn long_tests_of(package: &str) -> Result {
-    let mut test = long_command(&format!("test {package} -- --ignored --nocapture long::"));
-    run_tests(package, &mut test)
-}
+    fn command_line(&self, check: &Check) -> String {
+        check.command_line(self.options.is_full)
+    }
 
-pub(crate) fn cluster(args: &[&str]) -> Result {
-    match take_flag(args, "--privileged") {
-        (true, args) => PRIVILEGED_CLUSTER.run(&args),
-        (false, args) => CLUSTER.run(&args),
+    /// Everything that a pass of this check counts for.
+    fn inputs(&self, check: &Check) -> String {
+        let line = self.command_line(check);
+        let source = self.source_hash;
+        match self.binary_hash {
+            Some(binary) if line.contains(BINARY) => {
+                format!("{line}; source {source:x}; binary {binary:x}")
+            }
+            _ => format!("{line}; source {source:x}"),
+        }
+    }
+
+    fn verdict_without_running(&self, check: &Check) -> Option<Verdict> {
+        let options = &self.options;
+        if !options.repeats_passed
+            && let Some(seconds) = record_of(check).seconds_of_pass(&self.inputs(check))
+        {
+            return Some(Verdict::PassedEarlier { seconds });
+        }
+        if let Some(reason) = options.reason_to_skip(check) {
+            return Some(Verdict::Skipped(reason));
+        }
+        let lack = check
+            .needs
+            .iter()
+            .find_map(|need| need.lack(options.has_internet))?;
+        Some(Verdict::Skipped(format!("needs {lack}")))
+    }
+
+    fn run_lanes(&self, checks: &[&'static Check]) -> Vec<Outcome> {
+        let run_lane = |lane: Lane, workers: usize| {
+            let checks = Vec::from_iter(checks.iter().copied().filter(|check| check.lane == lane));
+            let groups =
+                Vec::from_iter(checks.chunk_by(|first, second| first.task() == second.task()));
+            in_parallel(&groups, workers, |group| {
+                group
+                    .iter()
+                    .map(|check| self.run_and_print(check))
+                    .collect()
+            })
+        };
+        let lanes = [(Lane::Compute, 1), (Lane::Servers, self.options.jobs)];
+        let mut outcomes = in_parallel(&lanes, lanes.len(), |&(lane, workers)| {
+            run_lane(lane, workers)
+        });
+        outcomes.extend(run_lane(Lane::Alone, 1));
+        outcomes
+    }
+
+    fn run_and_print(&self, check: &Check) -> Outcome {
+        let outcome = Outcome::new(check, self.run_check(check).unwrap_or_else(Verdict::Failed));
+        outcome.print();
+        outcome
+    }
+
+    fn run_check(&self, check: &Check) -> Result<Verdict> {
+        let line = self.command_line(check);
+        let words = process::expand(&line, &self.xtask, &|| self.binary())?;
+        let record = record_of(check);
+        let log = record.begin()?;
+        println!("started  {}: {line}", check.name);
+        let started = Instant::now();
+        let result = process::run(&words, check.lane, self.options.is_full, log);
+        let seconds = started.elapsed().as_secs();
+        result
+            .map_err(|error| format!("{error} after {seconds} s; see {}", record.log.display()))?;
+        if hash_of_source()? != self.source_hash
+            || hash_of_binary(&self.options)? != self.binary_hash
+        {
+            return Err(format!(
+                "passed in {seconds} s, but the source or the binary has changed; run it again"
+            ));
+        }
+        record.save_pass(&self.inputs(check), seconds)?;
+        Ok(Verdict::Passed { seconds })
+    }
+
+    /// The binary of all checks. The first one that needs it builds it.
+    fn binary(&self) -> Result<PathBuf> {
+        if let Some(given) = &self.options.binary {
+            return Ok(given.clone());
+        }
+        let build = || {
+            run(
+                "release build",
+                &mut cargo_command("build --quiet --release --locked"),
+            )?;
+            Ok(target("release/firn"))
+        };
+        self.binary.get_or_init(build).clone()
     }
 }
 
-/// Uses the optimized `sim` profile, because a useful run has thousands of seeds.
-pub(crate) fn sim(args: &[&str]) -> Result {
-    if args.contains(&"--planted") {
-        let mut test =
-            long_command("test --profile sim --package firn-sim --features planted-bugs");
-        test.args(["--test", "sim", "--", "--nocapture", "planted"]);
-        return run_tests("planted bugs", &mut test);
-    }
-    let mut simulator = cargo_command("run --quiet --profile sim --package firn-sim");
-    if args.contains(&"--bug") {
-        simulator.args(["--features", "planted-bugs"]);
-    }
-    simulator.arg("--");
-    run("sim", simulator.args(args))
+fn record_of(check: &Check) -> Record {
+    Record::new(&target("long"), check.name)
 }
 
-/// Has its own target directory, because `--cfg loom` changes how every crate is compiled.
-pub(crate) fn loom(args: &[&str]) -> Result {
-    let preemptions = match *args {
-        [] => "2",
-        ["--preemptions", number] if number.parse::<u8>().is_ok() => number,
-        _ => return Err("loom takes --preemptions N".into()),
-    };
-    run_tests(
-        "loom",
-        long_command("test --package firn-engine --lib loom_tests")
-            // The time goes to loom itself, so optimizing the engine would only lengthen the build.
-            .args(["--config", "profile.dev.package.firn-engine.opt-level=0"])
-            .env("RUSTFLAGS", "--cfg loom")
-            .env("CARGO_TARGET_DIR", target("loom"))
-            .env("LOOM_MAX_PREEMPTIONS", preemptions),
-    )
+fn hash_of_binary(options: &Options) -> Result<Option<u64>> {
+    options
+        .binary
+        .as_ref()
+        .map(|path| hash_of_files([path.clone()]))
+        .transpose()
 }
 
-pub(crate) fn sanitize(args: &[&str]) -> Result {
-    let host = format!("{}-unknown-linux-gnu", env::consts::ARCH);
-    run(
-        "sanitize",
-        long_command("+nightly test --lib --package firn-io --package firn-engine")
-            .args(["--target", &host])
-            .args(args)
-            .env("RUSTFLAGS", "-Zsanitizer=address")
-            .env("CARGO_TARGET_DIR", target("sanitize")),
-    )
+/// Gives the items to `workers` threads, in order.
+fn in_parallel<T: Sync>(
+    items: &[T],
+    workers: usize,
+    work: impl Fn(&T) -> Vec<Outcome> + Sync,
+) -> Vec<Outcome> {
+    let queue = Mutex::new(items.iter());
+    let next = || queue.lock().ok()?.next();
+    let drain = || Vec::from_iter(std::iter::from_fn(next).flat_map(&work));
+    thread::scope(|scope| {
+        let threads = Vec::from_iter((0..workers).map(|_| scope.spawn(drain)));
+        let mut outcomes = Vec::new();
+        for thread in threads {
+            outcomes.extend(
+                thread
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            );
+        }
+        outcomes
+    })
+}
+
+/// Fails if a check has failed, or if one that the user named was skipped.
+fn summarize(mut outcomes: Vec<Outcome>, options: &Options) -> Result {
+    outcomes.sort_by_key(|outcome| outcome.name);
+    println!("== summary");
+    let mut failed = Vec::new();
+    for outcome in outcomes {
+        outcome.print();
+        match outcome.verdict {
+            Verdict::Failed(_) => failed.push(outcome.name),
+            Verdict::Skipped(_) if options.names.contains(&outcome.name) => {
+                failed.push(outcome.name)
+            }
+            _ => {}
+        }
+    }
+    if failed.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "not passed: {}. The same command repeats only these",
+        failed.join(" ")
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn outcome(name: &'static str, verdict: Verdict) -> Outcome {
+        Outcome {
+            name,
+            verdict,
+            skipped_parts: Vec::new(),
+        }
+    }
+
     #[test]
-    fn a_filter_that_selects_no_test_fails() {
-        let run_with = |listing: &str| {
-            let mut cargo = Command::new("sh");
-            cargo.args(["-c", "echo \"$LISTING\""]);
-            run_tests("step", cargo.env("LISTING", listing))
+    fn a_failure_fails_the_run_and_a_skip_only_if_the_check_was_named() {
+        let passes = |args: &[&str], verdict| {
+            let outcomes = vec![
+                outcome("crash", verdict),
+                outcome("kill", Verdict::Passed { seconds: 1 }),
+            ];
+            summarize(outcomes, &Options::parse(args).unwrap()).is_ok()
         };
-        run_with("crash::power_loss: test").unwrap();
-        let message = run_with("0 tests, 0 benchmarks").unwrap_err();
-        assert!(message.contains("selects no test"), "{message}");
+        assert!(!passes(&[], Verdict::Failed(String::new())));
+        assert!(passes(&[], Verdict::Skipped(String::new())));
+        assert!(!passes(&["crash", "kill"], Verdict::Skipped(String::new())));
+    }
+
+    #[test]
+    fn the_source_the_size_and_a_binary_that_is_used_are_inputs() {
+        let inputs = |args: &[&str], source_hash, binary_hash| {
+            let options = Options::parse(args).unwrap();
+            let check = options.selected().next().unwrap();
+            let run = Run {
+                options,
+                xtask: PathBuf::new(),
+                source_hash,
+                binary_hash,
+                binary: OnceLock::new(),
+            };
+            run.inputs(check)
+        };
+        let kill = inputs(&["kill"], 1, Some(1));
+        assert_ne!(kill, inputs(&["kill"], 2, Some(1)));
+        assert_ne!(kill, inputs(&["kill"], 1, Some(2)));
+        assert_ne!(kill, inputs(&["kill"], 1, None));
+        assert_ne!(kill, inputs(&["kill", "--full"], 1, Some(1)));
+        assert_eq!(inputs(&["crash"], 1, Some(1)), inputs(&["crash"], 1, None));
+    }
+
+    #[test]
+    fn workers_run_each_item_once() {
+        let names = ["a", "b", "c", "d", "e"];
+        let outcomes = in_parallel(&names, 3, |name| {
+            vec![outcome(name, Verdict::Passed { seconds: 0 })]
+        });
+        let mut ran = Vec::from_iter(outcomes.iter().map(|outcome| outcome.name));
+        ran.sort_unstable();
+        assert_eq!(ran, names);
     }
 }

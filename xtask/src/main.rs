@@ -23,6 +23,7 @@ mod fuzz;
 mod javascript;
 mod lint;
 mod long;
+mod long_tests;
 mod package;
 mod redis;
 mod release;
@@ -46,14 +47,20 @@ Checks:
   ci [checks|tests|loom]
                   Run `check`, `cargo test` and every other test that is not a long run (what
                   .ci/run runs), or one part of that
+  long [CHECK...] [--skip CHECK] [--list] [--again] [--full] [--internet] [--binary FILE] [--jobs N]
+                  Run every other check that this machine can run, or the named ones, and say what was
+                  skipped and why. What has passed on this source runs only with --again. --list runs
+                  nothing, --full takes the full sizes, and --internet allows downloads from GitHub and
+                  the like. --binary replaces the release build. N checks with servers run at once (3)
   test [ARGS]     Run the quick and the slow tests in one pool, with the time of each. ARGS go to nextest:
                   `test mistakes::` selects the tests with that in their name
   lint            Check the workflows, the chart, and the Python and shell files (part of `check`)
   advisories      Check the dependencies for security advisories (needs access to GitHub)
-  compat [--old FILE] [--fifth FILE] [--fourth FILE] [--third FILE] [--second FILE] [--first FILE] [--only cluster|api]
+  compat [--old FILE] [--fifth FILE] [--fourth FILE] [--third FILE] [--second FILE] [--first FILE]
+         [--only releases|cluster|api]
                   Test upgrades from earlier releases, and compare the public Rust API with the
-                  previous release. Builds the previous (--old) and the three earlier releases
-                  unless you pass their binaries
+                  previous release. Builds each release once, unless you pass its binary (--old is
+                  the previous one)
   arm [BINARY]    Build for ARM Linux. Under qemu, run the README's examples, kill a loaded server,
                   and form a cluster with two native nodes. Installs its tools with apt-get
 
@@ -64,9 +71,6 @@ Generated files:
   proto           Regenerate the gRPC code from proto/
 
 Long test runs:
-  long            Run full-size, crash, model, faults, kill, cluster, redis, sim, sim --planted, loom
-                  and fuzz with their defaults, more seeds of operator mistakes, of backups and of
-                  the engine's properties, and the long tests of the simulator and of the shard model
   full-size [ARGS]
                   Like `test`, but with the full form of the tests that CI runs in a short one
   crash [--points N] [--seed S]
@@ -75,6 +79,15 @@ Long test runs:
                   Compare the engine with an ordered map on N random histories
   faults [--points N]
                   Inject disk errors at N operations of each history
+  properties [--cases N]
+                  Run the engine's unit tests with N cases of each property
+  backup-model [--seeds A..B]
+                  Compare restores with a model, after random outages, prunes and lost objects
+  backup-lag [--changes N]
+                  Check what a restore from SeaweedFS lacks, through N changes of the leader
+  object-store    Test the client of the server that tests/backup/s3.sh or azure.sh starts
+  mistakes [--seeds A..B]
+                  Copy, swap and wipe the directories of nodes, and reuse their addresses
   kill [--rounds N] [--seed S]
                   Kill a loaded server N times, and check every acknowledged write
   cluster [--seconds S] [--privileged]
@@ -83,13 +96,16 @@ Long test runs:
   shards [--seconds S] [--seed S]
                   Transfer between accounts in two shards while ranges move and nodes are killed and
                   cut off, then restore the run to 20 points in time (needs root)
-  redis [--commands N] [--seed S] [--scale N] [--binary FILE]
+  redis [--commands N] [--seed S] [--scale N]
                   Compare replies with those of Redis, and migrate from and to it (needs
                   redis-server; REDIS_SERVER names another binary for the migration tests)
-  redis --shards [--commands N] [--seed S] [--binary FILE]
+  redis --shards [--commands N] [--seed S]
                   Compare the replies of two shards with those of Redis, while ranges move
-  sim [FLAGS]     Run the cluster simulator; `sim --help` lists its flags
+  sim [FLAGS]     Run the cluster simulator; `sim --help` lists its flags. --debug takes the build
+                  of the tests instead of an optimized one
+  sim --long      Run the simulator's tests that have many seeds
   sim --planted   Check that the simulator finds deliberately planted bugs
+  shard-model     Model-check the largest case of moves and two-phase commit
   loom [--preemptions N]
                   Model-check the memtable and the commit path
   fuzz [TARGET...] [--seconds S | --runs N] [--seed S]
@@ -100,8 +116,8 @@ Long test runs:
   sanitize [ARGS] Run the unit tests of firn-io and firn-engine under AddressSanitizer (needs a
                   nightly toolchain)
 
-  crash, model, faults, kill, cluster, shards, redis, fuzz and long take --release. The optimized
-  build takes minutes, which pays off only for runs far longer than the default.
+  The commands from crash to redis take --binary FILE, the `firn` that they start, and --skip TEST.
+  They and fuzz take --release, whose build pays off only for runs far longer than the default.
 
 Third-party clients (need python3 and a package registry):
   clients [BINARY]
@@ -112,16 +128,16 @@ Third-party clients (need python3 and a package registry):
   generated-clients
                   Generate Python and TypeScript clients from /openapi.json, and use them (needs node)
   redis-suites [--shards] [--short] [BINARY] [UNIT...]
-                  Run Redis's own test suites (needs tclsh and redis-server). --shards compares two
+                  Run Redis's own test suites (needs tclsh and micromamba). --shards compares two
                   shards, between which ranges move, with one cluster
-  programs [--shards] [BINARY]
+  programs [--shards] [--short] [BINARY]
                   Run job queues, locks and caches that were written for Redis. --shards runs them
-                  on one cluster, and on two shards between which ranges move
+                  on one cluster, and on two shards between which ranges move. --short has fewer jobs,
+                  and leaves out the runs that are only for comparison
   search-suites [BINARY] [SUITE...]
                   Run the suites of libraries that use JSON and search (needs Linux, git, npm and
                   micromamba; downloads embedding models)
-  grpc-client     Test the gRPC API with grpcio
-  http-fuzz [--examples N]
+  http-fuzz [BINARY] [--examples N]
                   Test the HTTP API against its OpenAPI document with schemathesis
 
 Third-party clients that you install:
@@ -149,10 +165,10 @@ Packages and releases:
                   container image (needs Docker). --lintian checks the Debian package. Fails if the
                   binary needs a glibc after 2.34, unless you pass --newer-glibc. On macOS, builds
                   only the tarball
-  test-packages [BINARY]
+  test-packages [--systemd] [BINARY]
                   Run `package`, and build the image with buildah. Each must serve a put and a get,
                   the tarball also with glibc 2.34. On Linux, needs root or sudo, and installs its
-                  tools with apt-get and micromamba
+                  tools with apt-get and micromamba. --systemd runs lintian and deploy/systemd.sh instead
   licences        Print the licences of the binary's dependencies
   release check TAG
                   Check that TAG is this version, and that the clients, the changelog and the chart name it
@@ -172,67 +188,74 @@ type Result<T = ()> = std::result::Result<T, String>;
 /// The backtrace of a failed test needs the symbols that `--release` strips.
 const RELEASE_STRIP: &str = "CARGO_PROFILE_RELEASE_STRIP";
 
+type Task = fn(&[&str]) -> Result;
+
+/// A command that checks something also needs a row in `long/table.rs`.
+const COMMANDS: &[(&str, Task)] = &[
+    ("advisories", |_| check::deny(&["advisories"])),
+    ("alerts", deployment::alerts),
+    ("arm", arm::test),
+    ("backup-lag", long_tests::backup_lag),
+    ("backup-model", |args| long_tests::BACKUP_MODEL.run(args)),
+    ("bench", bench),
+    ("check", |_| check::run_all()),
+    ("ci", ci::run_parts),
+    ("client-examples", client_examples::run_all),
+    ("clients", clients::clients),
+    ("cluster", long_tests::cluster),
+    ("compat", compat::check),
+    ("crash", |args| long_tests::CRASH.run(args)),
+    ("docs", |_| docs()),
+    ("failover", clients::failover),
+    ("faults", |args| long_tests::FAULTS.run(args)),
+    ("fix", |_| fix()),
+    ("full-size", ci::full_size_pool),
+    ("fuzz", fuzz::fuzz),
+    ("generated-clients", |_| clients::generated()),
+    ("http-fuzz", clients::http_fuzz),
+    ("kill", |args| long_tests::KILL.run(args)),
+    ("kubernetes", deployment::kubernetes),
+    ("licences", |_| package::print_licences()),
+    ("lint", |_| lint::check()),
+    ("long", long::run_all),
+    ("loom", long_tests::loom),
+    ("manual", |_| package::build_site()),
+    ("mistakes", |args| long_tests::MISTAKES.run(args)),
+    ("model", |args| long_tests::MODEL.run(args)),
+    ("move-ranges", redis::move_ranges),
+    ("object-store", |args| long_tests::OBJECT_STORE.run(args)),
+    ("package", |args| {
+        package::package(&Vec::from_iter(args.iter().map(|&arg| arg.to_owned())))
+    }),
+    ("programs", redis::programs),
+    ("properties", |args| long_tests::PROPERTIES.run(args)),
+    ("proto", |_| proto()),
+    ("redis", redis::differential),
+    ("redis-suites", redis::suites),
+    ("release", release::release),
+    ("sanitize", long_tests::sanitize),
+    ("search-suites", clients::search_suites),
+    ("shard-model", |args| long_tests::SHARD_MODEL.run(args)),
+    ("shards", long_tests::shards),
+    ("sim", long_tests::sim),
+    ("test", ci::pool),
+    ("test-packages", package::test_packages),
+    ("workloads", workloads),
+];
+
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
-    let rest = args.get(1..).unwrap_or_default();
-    let words: Vec<&str> = rest.iter().map(String::as_str).collect();
-    let result = match args.first().map(String::as_str) {
-        Some("check") => check::run_all(),
-        Some("advisories") => check::deny(&["advisories"]),
-        Some("ci") => ci::run_parts(&words),
-        Some("lint") => lint::check(),
-        Some("compat") => compat::check(&words),
-        Some("fix") => fix(),
-        Some("docs") => docs(),
-        Some("manual") => package::build_site(),
-        Some("proto") => proto(),
-        Some("long") => long::run_all(&words),
-        Some("crash") => long::CRASH.run(&words),
-        Some("model") => long::MODEL.run(&words),
-        Some("faults") => long::FAULTS.run(&words),
-        Some("kill") => long::KILL.run(&words),
-        Some("cluster") => long::cluster(&words),
-        Some("shards") => long::SHARDS.run(&words),
-        Some("redis") => redis::differential(&words),
-        Some("redis-suites") => redis::suites(&words),
-        Some("search-suites") => clients::search_suites(&words),
-        Some("programs") => redis::programs(&words),
-        Some("move-ranges") => redis::move_ranges(&words),
-        Some("sim") => long::sim(&words),
-        Some("loom") => long::loom(&words),
-        Some("fuzz") => fuzz::fuzz(&words),
-        Some("sanitize") => long::sanitize(&words),
-        Some("clients") => clients::clients(&words),
-        Some("client-examples") => client_examples::run_all(&words),
-        Some("failover") => clients::failover(&words),
-        Some("grpc-client") => clients::grpc(),
-        Some("generated-clients") => clients::generated(),
-        Some("http-fuzz") => clients::http_fuzz(&words),
-        Some("kubernetes") => deployment::kubernetes(&words),
-        Some("alerts") => deployment::alerts(&words),
-        Some("full-size") => ci::full_size_pool(&words),
-        Some("test") => ci::pool(&words),
-        Some("bench") => bench(rest),
-        Some("workloads") => cargo(
-            "workloads",
-            &["run", "--package", "firn-workloads", "--"],
-            rest,
-        ),
-        Some("licences") => package::print_licences(),
-        Some("package") => package::package(rest),
-        Some("test-packages") => package::test_packages(&words),
-        Some("arm") => arm::test(&words),
-        Some("release") => release::release(&words),
-        Some("help" | "--help" | "-h") => {
-            print!("{HELP}");
-            Ok(())
-        }
-        _ => {
-            eprint!("{HELP}");
-            return ExitCode::from(2);
-        }
+    let words: Vec<&str> = args.iter().map(String::as_str).collect();
+    let (name, rest) = words.split_first().unwrap_or((&"", &[]));
+    if ["help", "--help", "-h"].contains(name) {
+        print!("{HELP}");
+        return ExitCode::SUCCESS;
+    }
+    let Some((_, task)) = COMMANDS.iter().find(|command| command.0 == *name) else {
+        eprint!("{HELP}");
+        return ExitCode::from(2);
     };
-    match result {
+    match task(rest) {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
             eprintln!("xtask: {message}");
@@ -242,9 +265,16 @@ fn main() -> ExitCode {
 }
 
 /// The clients share the machine with the servers, so they are optimized too.
-fn bench(args: &[String]) -> Result {
+fn bench(args: &[&str]) -> Result {
     let mut workloads = cargo_command("run --profile dist --package firn-workloads -- bench");
     run("bench", workloads.args(args))
+}
+
+fn workloads(args: &[&str]) -> Result {
+    run(
+        "workloads",
+        Command::new(build_tool("firn-workloads")?).args(args),
+    )
 }
 
 fn fix() -> Result {
@@ -276,9 +306,49 @@ fn build_firn() -> Result<PathBuf> {
     Ok(target("debug").join("firn"))
 }
 
-/// Runs cargo as one step, with the user's arguments `rest` at the end.
-fn cargo(step_name: &str, args: &[&str], rest: &[String]) -> Result {
-    run(step_name, cargo_command("").args(args).args(rest))
+/// Like [`build_firn`], for a binary of a package that `cargo build` leaves out.
+fn build_tool(name: &str) -> Result<PathBuf> {
+    run(
+        "build",
+        &mut workspace_command(&format!("build --test tidy --bin {name}")),
+    )?;
+    Ok(target("debug").join(name))
+}
+
+/// The same command, in a network that has only loopback.
+fn isolated(command: &Command) -> Command {
+    let mut isolated = Command::new(root().join("tests/isolated.sh"));
+    isolated.arg(command.get_program());
+    copy_arguments_and_variables(command, &mut isolated);
+    isolated
+}
+
+fn copy_arguments_and_variables(from: &Command, to: &mut Command) {
+    to.args(from.get_args());
+    for (name, value) in from.get_envs() {
+        match value {
+            Some(value) => to.env(name, value),
+            None => to.env_remove(name),
+        };
+    }
+}
+
+/// The sorted names of the files that git tracks, or would track.
+fn source_files() -> Result<Vec<String>> {
+    let args = "ls-files -z --cached --others --exclude-standard";
+    let listing = stdout(Command::new("git").args(args.split(' ')))?;
+    let mut names = Vec::from_iter(listing.split('\0').map(str::to_owned));
+    names.retain(|name| root().join(name).is_file());
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Waits until no other xtask holds the lock of this name. Dropping the file releases it.
+fn lock(name: &str) -> Result<fs::File> {
+    let path = target(&format!("{name}.lock"));
+    let file = fs::File::create(&path).map_err(file_error(&path))?;
+    file.lock().map_err(file_error(&path))?;
+    Ok(file)
 }
 
 /// A cargo command with the space-separated `args`. Runs the rustup proxy, so `+nightly` works.

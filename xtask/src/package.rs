@@ -23,7 +23,7 @@ use self::docs::Docs;
 use self::elf::Requirements;
 pub(crate) use self::site::build_site;
 use self::stage::{Stage, list_files, set_mode, stdout_of};
-use crate::{Result, VERSION, root, run, target};
+use crate::{Result, VERSION, cargo_command, root, run, take_flag, target, tools};
 
 /// The alerting rules and the dashboard: path in the repository, path in the tarball.
 const MONITORING_FILES: [(&str, &str); 2] = [
@@ -76,13 +76,21 @@ pub(crate) fn package(args: &[String]) -> Result {
 
 /// `cargo xtask test-packages`.
 pub(crate) fn test_packages(args: &[&str]) -> Result {
+    let (uses_systemd, args) = take_flag(args, "--systemd");
     if args.len() > 1 {
-        return Err("test-packages takes one binary".into());
+        return Err("test-packages takes --systemd and one binary".into());
+    }
+    if uses_systemd {
+        tools::install_from_debian("lintian", "lintian")?;
     }
     build(Options {
         binary: args.first().map(PathBuf::from),
+        lintian: uses_systemd,
         ..Options::default()
     })?;
+    if uses_systemd {
+        return trial::serve_under_systemd(&target("package"));
+    }
     trial::serve_from_each(&target("package"))
 }
 
@@ -93,8 +101,10 @@ fn build(options: Options) -> Result {
     let binary = match options.binary {
         Some(binary) => binary,
         None => {
-            let build = ["build", "--profile", "dist", "--locked", "--bin", "firn"];
-            crate::cargo("build", &build, &[])?;
+            run(
+                "build",
+                &mut cargo_command("build --profile dist --locked --bin firn"),
+            )?;
             target("dist/firn")
         }
     };

@@ -6,13 +6,18 @@ use std::{env, fs};
 
 use firn_testkit::range_mover::RangeMover;
 
-use crate::{Result, file_error, long, run, take_flag};
+use crate::{Result, file_error, long_tests, run, take_flag, tools};
+
+/// The release whose suites `tests/redis/run.sh` runs.
+const REDIS_OF_SUITES: &str = "redis-server=7.4";
+/// The jobs of each queue with `programs --short`.
+const FEW_JOBS: &str = "200";
 
 /// `cargo xtask redis`.
 pub(crate) fn differential(args: &[&str]) -> Result {
     match take_flag(args, "--shards") {
-        (true, args) => long::SHARDED_REDIS.run(&args),
-        (false, args) => long::REDIS.run(&args),
+        (true, args) => long_tests::SHARDED_REDIS.run(&args),
+        (false, args) => long_tests::REDIS.run(&args),
     }
 }
 
@@ -22,6 +27,12 @@ pub(crate) fn suites(args: &[&str]) -> Result {
     let (is_short, args) = take_flag(&args, "--short");
     let mut script = script("tests/redis/run.sh", is_sharded)?;
     script.args(is_short.then_some("--short"));
+    if !is_short && !is_sharded && env::var_os("REDIS_SERVER").is_none() {
+        script.env(
+            "REDIS_SERVER",
+            tools::program_of_conda_forge("redis-server", REDIS_OF_SUITES)?,
+        );
+    }
     for arg in args {
         if arg.starts_with("unit/") {
             script.arg(arg)
@@ -36,10 +47,19 @@ pub(crate) fn suites(args: &[&str]) -> Result {
 pub(crate) fn programs(args: &[&str]) -> Result {
     let (is_sharded, args) = take_flag(args, "--shards");
     let mut script = script("tests/programs/run.sh", is_sharded)?;
+    let (is_short, args) = take_flag(&args, "--short");
+    if is_short {
+        let servers = if is_sharded {
+            "shards shard_failover"
+        } else {
+            "firn cluster nodes failover"
+        };
+        script.env("SERVERS", servers).env("JOBS", FEW_JOBS);
+    }
     match args[..] {
         [] => &mut script,
         [path] => script.arg(binary(path)?),
-        _ => return Err("programs takes --shards and one binary".into()),
+        _ => return Err("programs takes --shards, --short and one binary".into()),
     };
     run("programs", &mut script)
 }

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Result, cargo_command, file_error, run, stdout, target};
+use crate::{Result, cargo_command, file_error, lock, run, stdout, target};
 
 pub(crate) struct Tool {
     name: &'static str,
@@ -120,7 +120,7 @@ impl Toolset {
 
 /// Installs the space-separated Debian `packages`, unless their `program` is on the `PATH`.
 pub(crate) fn install_from_debian(program: &str, packages: &str) -> Result {
-    if is_in(&path_dirs(), program) {
+    if is_on_path(program) {
         return Ok(());
     }
     apt_get_as_root(&["update"])?;
@@ -135,7 +135,7 @@ pub(crate) fn unpack_from_debian(name: &str, programs: &[&str]) -> Result<Search
     let prefix = target("tools").join(name);
     let bin = prefix.join("usr/bin");
     for program in programs {
-        if is_in(&path_dirs(), program) || bin.join(program).is_file() {
+        if is_on_path(program) || bin.join(program).is_file() {
             continue;
         }
         apt_get_as_root(&["update"])?;
@@ -156,16 +156,32 @@ pub(crate) fn as_root() -> Result<Command> {
 }
 
 fn apt_get_as_root(args: &[&str]) -> Result {
+    let _lock = lock("apt")?;
     let mut apt = as_root()?;
     apt.args(["DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq"]);
     run(&format!("apt-get {}", args.join(" ")), apt.args(args))
 }
 
+/// The `program` of this package of conda-forge, whatever version is on the `PATH`.
+pub(crate) fn program_of_conda_forge(program: &str, package: &str) -> Result<PathBuf> {
+    let prefix = target("tools").join(package.replace('=', "-"));
+    let path = prefix.join("bin").join(program);
+    if !path.is_file() {
+        install_from_conda_forge(&prefix, &[package])?;
+    }
+    Ok(path)
+}
+
 pub(crate) fn install_from_conda_forge(prefix: &Path, packages: &[&str]) -> Result {
+    let _lock = lock("micromamba")?;
     let mut create = Command::new("micromamba");
     create.args(["create", "--yes", "--quiet", "--channel", "conda-forge"]);
     create.arg("--prefix").arg(prefix).args(packages);
     run(&format!("install {}", packages.join(", ")), &mut create)
+}
+
+pub(crate) fn is_on_path(program: &str) -> bool {
+    is_in(&path_dirs(), program)
 }
 
 fn path_dirs() -> Vec<PathBuf> {

@@ -213,7 +213,7 @@ mod long {
     use super::*;
 
     #[test]
-    #[ignore = "slow: cargo xtask long"]
+    #[ignore = "slow: cargo xtask shard-model"]
     fn two_batches_conflict_during_a_move_there_and_back() {
         verify(LARGE);
     }

@@ -1,4 +1,4 @@
-//! Tests that have a short form for CI, and a full one for `cargo xtask long`.
+//! Tests that have a short form for CI, and a full one for `cargo xtask full-size`.
 
 /// Returns `full` if the variable `FULL_SIZE_TESTS` is set, and `short` otherwise.
 pub fn sized<T>(short: T, full: T) -> T {

@@ -308,9 +308,9 @@ fn start_seaweedfs(test_dir: &TestDir, endpoint: &str) -> Running {
     running
 }
 
-/// The recovery point objective on a real S3 server. See `docs/testing.md` for the variables that it needs.
+/// The recovery point objective on a real S3 server.
 #[test]
-#[ignore = "needs SeaweedFS, and takes ten minutes"]
+#[ignore = "needs SeaweedFS: cargo xtask backup-lag"]
 fn a_restore_lacks_at_most_the_lag_whenever_all_nodes_are_lost() {
     const LAG: Duration = Duration::from_secs(10);
     let endpoint = std::env::var("AWS_ENDPOINT_URL").expect("set AWS_ENDPOINT_URL");
@@ -335,7 +335,8 @@ fn a_restore_lacks_at_most_the_lag_whenever_all_nodes_are_lost() {
     );
     let (stop, acknowledged) = write_continuously(&nodes);
     let (mut rng, mut worst, mut checks) = (firn_io::rng::Rng::new(1), Duration::ZERO, 0);
-    for change in 1..=100 {
+    let changes = std::env::var("LEADER_CHANGES").map_or(100, |text| text.parse().unwrap());
+    for change in 1..=changes {
         let leader = uploader(&nodes);
         match change % 3 {
             0 => drop(test_dir.run(&["cluster", "transfer", "--server", &nodes[leader].http])),
@@ -374,5 +375,6 @@ fn a_restore_lacks_at_most_the_lag_whenever_all_nodes_are_lost() {
     println!("{checks} restores lacked at most {worst:.1?}");
     print!("{}", test_dir.run(&["backup", "list", destination]).text());
     test_dir.run(&["backup", "verify", destination]).ok();
+    assert!(checks > 0, "too few changes for a restore");
     assert!(worst <= LAG);
 }

@@ -817,7 +817,7 @@ mod faults {
 
     /// Heartbeats continue while large values are copied, logged and sent, whichever node receives them.
     #[test]
-    #[ignore = "needs an idle machine: cargo xtask cluster"]
+    #[ignore = "needs an idle machine: cargo xtask test"]
     fn large_values_cause_no_election() {
         let _alone = run_alone();
         let mut cluster = Cluster::on_loopback();

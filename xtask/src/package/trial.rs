@@ -32,15 +32,18 @@ pub(super) fn serve_from_each(packages: &Path) -> Result {
     tools::install_from_debian("ip", "iproute2")?;
     let mut serve = tools::as_root()?;
     // A network with only loopback has every port free, and shows that no package downloads anything.
-    serve.args([
-        "unshare",
-        "--net",
-        "sh",
-        "-c",
-        r#"ip link set lo up && exec "$0" "$@""#,
-    ]);
+    serve.arg(root().join("tests/isolated.sh"));
     serve.arg(script).arg(packages);
     run("serve", serve.arg(oldest_glibc()?).arg(minimal_debian()?))
+}
+
+/// Follows the guides for systemd with the packages in this directory.
+pub(super) fn serve_under_systemd(packages: &Path) -> Result {
+    tools::install_from_debian("debootstrap", "debootstrap debian-archive-keyring")?;
+    tools::install_from_debian("systemd-nspawn", "systemd-container")?;
+    let mut script = tools::as_root()?;
+    script.args(["unshare", "--mount", "deploy/systemd.sh"]);
+    run("systemd", script.arg(packages))
 }
 
 /// A conda environment with [`OLDEST_GLIBC`] and [`OLDEST_LIBGCC`].

@@ -1,11 +1,10 @@
 //! Compares replies with those of the `redis-server` on `PATH`, while FirnDB is killed and compacted.
 //!
-//! `RESP_BINARY` names another `firn` to test, such as a release build for a long run.
+//! `TESTED_BINARY` names another `firn` to test, such as a release build for a long run.
 
 mod observed;
 mod random;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use firn_testkit::address::free_address;
@@ -13,10 +12,6 @@ use firn_testkit::http::Connection;
 use firn_testkit::process::{Cluster, Node, TestDir};
 use firn_testkit::range_mover::{RangeMover, cross_shard_writes};
 use firn_testkit::wait::until;
-
-fn binary() -> Option<PathBuf> {
-    std::env::var_os("RESP_BINARY").map(PathBuf::from)
-}
 
 /// Flushes and compacts the default namespace with its subkeys.
 fn compact(http: &str) {
@@ -32,7 +27,6 @@ fn compact(http: &str) {
 async fn a_single_server_matches_redis() {
     let dir = TestDir::new();
     let mut server = Node::standalone(&dir, "data");
-    server.build = binary();
     // A buffered write survives the end of the process.
     server.flags(&["--durability", "buffered"]);
     server.start_listening(&[]);
@@ -52,7 +46,6 @@ async fn a_single_server_matches_redis() {
 #[ignore = "needs redis-server: cargo xtask redis"]
 async fn a_follower_matches_redis() {
     let mut cluster = Cluster::on_loopback();
-    cluster.set_builds([binary(), binary(), binary()]);
     cluster.start_all();
     cluster.transfer_lead_to(0);
     let follower = cluster.nodes[1].resp.parse().unwrap();
@@ -79,7 +72,6 @@ async fn two_shards_give_the_same_replies_while_ranges_move() {
     let dir = TestDir::new();
     let mut servers = ["shard-0", "shard-1"].map(|name| {
         let mut node = Node::new(&dir, name);
-        node.build = binary();
         node.resp = free_address();
         node.flags(&["--init-cluster"]);
         node.start_listening(&[]);

@@ -25,7 +25,7 @@ fn only_a_replacement_stops_a_store() {
 
 mod long {
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn a_thousand_seeds_of_drills() {
         super::run_seeds(1_000);
     }

@@ -113,31 +113,31 @@ mod long {
     // Split into three tests so that they run in parallel.
 
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn seeds_1000_to_1080_pass() {
         run_seeds(1000..1080);
     }
 
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn seeds_1080_to_1160_pass() {
         run_seeds(1080..1160);
     }
 
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn seeds_1160_to_1240_pass() {
         run_seeds(1160..1240);
     }
 
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn more_seeds_are_deterministic() {
         check_determinism(5..9);
     }
 
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn many_clients_with_more_seeds() {
         run_many_clients(6);
     }

@@ -70,26 +70,26 @@ mod long {
     ];
 
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn sharded_seeds_1000_to_1060_pass() {
         run_plans((1000..1060).map(ShardPlan::new), &UNDER_FAULTS);
     }
 
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn repeats_have_one_effect_with_more_seeds() {
         let plans = (3..63).map(ShardPlan::new).map(with_repeats);
         run_plans(plans, &[("accept", 300), ("commit", 300), ("abort", 5)]);
     }
 
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn more_sharded_seeds_are_deterministic() {
         check_determinism(0..6);
     }
 
     #[test]
-    #[ignore = "many seeds: cargo xtask long"]
+    #[ignore = "many seeds: cargo xtask sim --long"]
     fn s30_with_more_seeds() {
         run_plans(
             (0..12).map(without_faults),
