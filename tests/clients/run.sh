@@ -29,7 +29,7 @@ if [ -z "${ISOLATED:-}" ]; then
     fi
     if has node && has npm; then
         mkdir -p "$scratch/node"
-        (cd "$scratch/node" && npm install --silent --no-fund --no-audit ioredis@6.0.0 redis@6.3.1 @valkey/valkey-glide@2.5.2 >/dev/null 2>&1)
+        (cd "$scratch/node" && npm install --prefix . --silent --no-fund --no-audit ioredis@6.0.0 redis@6.3.1 @valkey/valkey-glide@2.5.2 >/dev/null 2>&1)
     fi
     CARGO_PROFILE_DEV_DEBUG=false cargo build --quiet --locked --manifest-path "$here/rust/Cargo.toml" \
         --target-dir "$scratch/rust"

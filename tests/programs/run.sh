@@ -52,7 +52,7 @@ if [ -z "${ISOLATED:-}" ]; then
     fi
     if has node && has npm; then
         mkdir -p "$scratch/node"
-        (cd "$scratch/node" && npm install --silent --no-fund --no-audit bullmq@6.7.12 ioredis@6.2.0 redis@6.4.0 \
+        (cd "$scratch/node" && npm install --prefix . --silent --no-fund --no-audit bullmq@6.7.12 ioredis@6.2.0 redis@6.4.0 \
             rate-limiter-flexible@11.6.2 redlock@4.2.0 socket.io@4.8.4 socket.io-client@4.8.4 \
             @socket.io/redis-streams-adapter@0.3.1 @socket.io/redis-adapter@8.3.0 >/dev/null 2>&1)
     fi
