@@ -28,6 +28,8 @@ jobs:
             arguments: --full sim sim-shards sim-pipelines sim-pipelines-shards sim-long shard-model
           - name: servers
             arguments: --full kill cluster redis redis-shards mistakes full-size churn-cluster soak
+          - name: other builds
+            arguments: --full compat arm
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:

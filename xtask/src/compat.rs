@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::{
-    Result, cargo_command, file_error, lock, long_tests, root, run, source_files, target, tools,
+    Result, cargo_command, file_error, lock, long_tests, root, run, source_files, take_flag,
+    target, tools,
 };
 
 const PREVIOUS_RELEASE: &str = "6a604d8a";
@@ -40,6 +41,7 @@ xxhash-rust.opt-level = 2
 const PUBLIC_CRATES: [&str; 4] = ["firn-engine", "firn-client", "firn-io", "firn-api"];
 
 pub(crate) fn check(args: &[&str]) -> Result {
+    let (is_short, args) = take_flag(args, "--short");
     let mut given = BTreeMap::new();
     let mut only = None;
     for pair in args.chunks(2) {
@@ -59,8 +61,17 @@ pub(crate) fn check(args: &[&str]) -> Result {
     if only == Some("api") {
         return public_api();
     }
-    let mut tests = cargo_command("test --test command -- --ignored --nocapture compat::");
+    let mut tests = cargo_command("test --test command -- --ignored --nocapture");
+    tests.arg(if is_short {
+        "_the_previous_release"
+    } else {
+        "compat::"
+    });
     for (flag, variable, commit) in RELEASES {
+        if is_short && commit != PREVIOUS_RELEASE {
+            println!("skipped  nodes of the release {commit}: only the full size builds it");
+            continue;
+        }
         tests.env(variable, binary(commit, given.get(flag).copied())?);
     }
     if only != Some("releases") {

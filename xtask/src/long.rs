@@ -255,10 +255,7 @@ fn summarize(mut outcomes: Vec<Outcome>, options: &Options) -> Result {
     if failed.is_empty() {
         return Ok(());
     }
-    Err(format!(
-        "not passed: {}. The same command repeats only these",
-        failed.join(" ")
-    ))
+    Err(format!("not passed: {}", failed.join(" ")))
 }
 
 #[cfg(test)]

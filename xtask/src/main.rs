@@ -57,10 +57,10 @@ Checks:
   lint            Check the workflows, the chart, and the Python and shell files (part of `check`)
   advisories      Check the dependencies for security advisories (needs access to GitHub)
   compat [--old FILE] [--fifth FILE] [--fourth FILE] [--third FILE] [--second FILE] [--first FILE]
-         [--only releases|cluster|api]
+         [--only releases|cluster|api] [--short]
                   Test upgrades from earlier releases, and compare the public Rust API with the
                   previous release. Builds each release once, unless you pass its binary (--old is
-                  the previous one)
+                  the previous one). --short tests only the previous one
   arm [BINARY]    Build for ARM Linux. Under qemu, run the README's examples, kill a loaded server,
                   and form a cluster with two native nodes. Installs its tools with apt-get
 

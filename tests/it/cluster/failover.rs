@@ -939,7 +939,7 @@ mod compat {
     /// Followers forward Redis commands to the leader, so each build must understand the other's requests and replies.
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
-    fn redis_commands_run_through_every_node_of_a_mixed_cluster() {
+    fn redis_commands_run_through_every_node_beside_the_previous_release() {
         let old = Some(Release::Previous.binary());
         let mut cluster = Cluster::on_loopback();
         cluster.set_builds([old.clone(), None, old]);

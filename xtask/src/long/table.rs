@@ -37,6 +37,7 @@ const CONDA: Need = Programs("micromamba");
 const APT: Need = Programs("apt-get");
 const REDIS_SUITES: Need = Checkout("redis/source-7.4.1");
 
+const OWN_BUILD: &str = "it needs a long build of its own";
 const SHORTER_IN_CI: &str = ".ci/run has its short form";
 
 /// The checks of a lane start in this order, so the longest of `Servers` come first.
@@ -45,10 +46,10 @@ pub(super) const CHECKS: &[Check] = &[
     compute("crash", "xtask crash").sizes("--points 10000", ""),
     compute("model", "xtask model").sizes("--seeds 20", ""),
     compute("faults", "xtask faults").sizes("--points 300", ""),
-    compute("properties", "xtask properties").sizes("--cases 500", ""),
+    compute("properties", "xtask properties").only_in_full(SHORTER_IN_CI),
     compute("backup-model", "xtask backup-model").sizes("--seeds 4..16", ""),
     compute("fuzz", "xtask fuzz --seed SEED").sizes("--seconds 60", "--seconds 300"),
-    compute("releases", "xtask compat --only releases").needs(&[History]),
+    compute("releases", "xtask compat --only releases").sizes("--short", "").needs(&[History]),
     compute("sim", "xtask sim --from SEED").sizes("--debug --seeds 20", "--seeds 1000"),
     compute("sim-shards", "xtask sim --from SEED --shards").sizes("--debug --seeds 10", "--seeds 1000"),
     compute("sim-pipelines", "xtask sim --from SEED --pipelines").sizes("--debug --seeds 20", "--seeds 1000"),
@@ -57,12 +58,12 @@ pub(super) const CHECKS: &[Check] = &[
     compute("sim-regressions", "xtask sim --regressions crates/sim/tests/regressions.txt").sizes("--debug", ""),
     compute("planted", "xtask sim --planted").sizes("--debug", ""),
     compute("semver", "xtask compat --only api").needs(&[History]),
-    compute("sanitize", "xtask sanitize").needs(&[Nightly]),
+    compute("sanitize", "xtask sanitize").only_in_full(OWN_BUILD).needs(&[Nightly]),
     compute("advisories", "xtask advisories").needs(&[Internet("GitHub")]),
     compute("sim-long", "xtask sim --long").only_in_full(SHORTER_IN_CI),
     compute("shard-model", "xtask shard-model").only_in_full(SHORTER_IN_CI),
     compute("loom", "xtask loom").only_in_full(SHORTER_IN_CI),
-    compute("crates", "xtask release crates").only_in_full("it builds every crate again"),
+    compute("crates", "xtask release crates").only_in_full(OWN_BUILD),
 
     servers("redis-suites", "xtask redis-suites FIRN").needs(&[Namespace, Programs("tclsh"), CONDA, REDIS_SUITES]),
     servers("redis-suites-shards", "xtask redis-suites --shards FIRN")
@@ -96,7 +97,7 @@ pub(super) const CHECKS: &[Check] = &[
     servers("azure", "tests/backup/azure.sh xtask object-store").needs(&[Namespace, NODE]),
     servers("backup-lag", "xtask backup-lag --binary FIRN").sizes("--changes 12", "").needs(&[Namespace, CONDA]),
     servers("balance", "xtask workloads balance FIRN").sizes("256 30", ""),
-    servers("compat", "xtask compat --only cluster").needs(&[History]),
+    servers("compat", "xtask compat --only cluster").sizes("--short", "").needs(&[History]),
     servers("client-examples", "tests/clients/examples.sh FIRN")
         .needs(&[PYTHON, NODE, Programs("go mvn dotnet"), Internet("the registries of Go, Maven and NuGet")]),
     servers("compose", "deploy/check.sh FIRN").needs(&[Programs("docker"), Internet("a base image for Docker")]),
@@ -105,7 +106,7 @@ pub(super) const CHECKS: &[Check] = &[
     alone("churn", "xtask workloads churn FIRN server").sizes("2", ""),
     alone("churn-cluster", "xtask workloads churn FIRN cluster").only_in_full("churn is its short form"),
     alone("soak", "xtask workloads soak FIRN").only_in_full("it takes an hour").needs(&[Root]),
-    alone("arm", "xtask arm").needs(&[APT, ArmTarget]),
+    alone("arm", "xtask arm").only_in_full(OWN_BUILD).needs(&[APT, ArmTarget]),
     alone("ci", ".ci/run").only_in_full("it runs before each merge"),
     alone("full-size", "xtask full-size").only_in_full(SHORTER_IN_CI).needs(&[REDIS, PYTHON, NODE]),
 ];
