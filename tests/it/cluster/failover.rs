@@ -817,7 +817,7 @@ mod faults {
 
     /// Heartbeats continue while large values are copied, logged and sent, whichever node receives them.
     #[test]
-    #[ignore = "needs an idle machine: cargo xtask cluster"]
+    #[ignore = "needs an idle machine: cargo xtask test"]
     fn large_values_cause_no_election() {
         let _alone = run_alone();
         let mut cluster = Cluster::on_loopback();
@@ -939,7 +939,7 @@ mod compat {
     /// Followers forward Redis commands to the leader, so each build must understand the other's requests and replies.
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
-    fn redis_commands_run_through_every_node_of_a_mixed_cluster() {
+    fn redis_commands_run_through_every_node_beside_the_previous_release() {
         let old = Some(Release::Previous.binary());
         let mut cluster = Cluster::on_loopback();
         cluster.set_builds([old.clone(), None, old]);
