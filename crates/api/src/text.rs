@@ -84,6 +84,9 @@ pub fn decode_saved(text: &[u8]) -> Result<String, String> {
 /// A message with the offset of the invalid escape.
 pub fn percent_decode(text: &str) -> Result<Vec<u8>, String> {
     let bytes = text.as_bytes();
+    if !bytes.contains(&b'%') {
+        return Ok(bytes.to_vec());
+    }
     let mut out = Vec::with_capacity(bytes.len());
     let mut at = 0;
     while let Some(&byte) = bytes.get(at) {
@@ -161,6 +164,14 @@ pub struct NotUtf8;
 /// # Errors
 /// [`NotUtf8`] if `enc` requires text and the bytes are not UTF-8. `out` is then unchanged.
 pub fn push_member(out: &mut Vec<u8>, name: &str, bytes: &[u8], enc: Enc) -> Result<(), NotUtf8> {
+    if !matches!(enc, Enc::Base64) && is_plain_ascii(bytes) {
+        out.push(b'"');
+        out.extend_from_slice(name.as_bytes());
+        out.extend_from_slice(b"\":\"");
+        out.extend_from_slice(bytes);
+        out.push(b'"');
+        return Ok(());
+    }
     let text = match enc {
         Enc::Base64 => None,
         Enc::Auto => std::str::from_utf8(bytes).ok(),
@@ -180,6 +191,21 @@ pub fn push_member(out: &mut Vec<u8>, name: &str, bytes: &[u8], enc: Enc) -> Res
         }
     }
     Ok(())
+}
+
+/// Whether all bytes are ASCII, and none needs an escape in JSON.
+#[inline]
+fn is_plain_ascii(bytes: &[u8]) -> bool {
+    const BLOCK_BYTES: usize = 16;
+    // Without branches, the compiler tests a whole block in a few instructions.
+    let is_plain =
+        |byte: &u8| (byte.cast_signed() >= b' '.cast_signed()) & (*byte != b'"') & (*byte != b'\\');
+    let is_plain_block =
+        |block: &[u8; BLOCK_BYTES]| block.iter().fold(true, |all, byte| all & is_plain(byte));
+    match bytes.last_chunk() {
+        Some(last) => bytes.as_chunks().0.iter().all(is_plain_block) && is_plain_block(last),
+        None => bytes.iter().all(is_plain),
+    }
 }
 
 /// The position of the next byte that a JSON string must escape. Tests eight bytes at a time.
@@ -260,6 +286,9 @@ mod tests {
                 let mut json = Vec::new();
                 push_json_string(&mut json, &text);
                 assert_eq!(serde_json::from_slice::<String>(&json).unwrap(), text);
+                let mut member = Vec::new();
+                push_member(&mut member, "m", text.as_bytes(), Enc::Auto).unwrap();
+                assert_eq!(member, [br#""m":"#, &json[..]].concat());
             }
         }
     }

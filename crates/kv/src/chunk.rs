@@ -9,7 +9,7 @@
 //! looked up. The other fields have the [encoding](firn_replica::wire) of their types.
 
 use firn_api::code::Code;
-use firn_io::codec::put_bytes;
+use firn_io::codec::{put_bytes, put_varint_u64};
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
@@ -40,11 +40,15 @@ impl EntryChunk {
             (true, None) => UNNAMED_TYPE,
         });
         put_bytes(&mut self.rows, entry.key);
-        entry.value.is_some().put(&mut self.rows);
+        self.rows.push(u8::from(entry.value.is_some()));
         if let Some(value) = entry.value {
             put_bytes(&mut self.rows, value);
         }
-        (entry.version, entry.expires_at_ms).put(&mut self.rows);
+        put_varint_u64(&mut self.rows, entry.version);
+        self.rows.push(u8::from(entry.expires_at_ms.is_some()));
+        if let Some(at_ms) = entry.expires_at_ms {
+            put_varint_u64(&mut self.rows, at_ms);
+        }
         // The parts of a collection count as one entry.
         self.count += u64::from(NextPart::after(&entry).is_none());
         self.bytes += entry.bytes();
@@ -106,12 +110,17 @@ impl EntryChunk {
 fn read_row<'a>(r: &mut Reader<'a>) -> Option<EntryRef<'a>> {
     let number = r.u8()?;
     let key = r.bytes()?;
-    let value = if bool::get(r)? {
-        Some(r.bytes()?)
-    } else {
-        None
+    let value = match r.u8()? {
+        0 => None,
+        1 => Some(r.bytes()?),
+        _ => return None,
     };
-    let (version, expires_at_ms) = Wire::get(r)?;
+    let version = r.varint_u64()?;
+    let expires_at_ms = match r.u8()? {
+        0 => None,
+        1 => Some(r.varint_u64()?),
+        _ => return None,
+    };
     Some(EntryRef {
         key,
         value,

@@ -6,10 +6,13 @@
 mod events;
 pub mod run;
 
+use std::borrow::Cow;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::{Condition as EngineCondition, DEFAULT_NAMESPACE, SeqNo};
-use firn_io::codec::put_varint_u64;
+use firn_io::codec::{put_bytes, put_varint_u64};
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::{wire_enum, wire_struct};
 use firn_store::error::{Error, Result};
@@ -293,27 +296,41 @@ impl Op {
 #[derive(Clone, Debug)]
 pub struct KvBatch {
     /// The namespace of the operations that name none.
-    pub namespace: String,
+    pub namespace: Cow<'static, str>,
     /// The operations, in order. A single one needs no allocation.
     pub ops: SmallVec<[Op; 1]>,
 }
 
 impl Wire for KvBatch {
     fn put(&self, out: &mut Vec<u8>) {
-        self.namespace.put(out);
+        put_bytes(out, self.namespace.as_bytes());
         put_varint_u64(out, self.ops.len() as u64);
         self.ops.iter().for_each(|op| op.put(out));
     }
 
     fn get(r: &mut Reader<'_>) -> Option<Self> {
         Some(Self {
-            namespace: Wire::get(r)?,
+            namespace: <String as Wire>::get(r)?.into(),
             ops: <Vec<Op> as Wire>::get(r)?.into(),
         })
     }
 }
 
 impl KvBatch {
+    /// A batch whose operations are in this namespace, unless they name another.
+    #[inline]
+    pub fn new(namespace: &str, ops: impl Into<SmallVec<[Op; 1]>>) -> Arc<Self> {
+        let namespace = if namespace == DEFAULT_NAMESPACE {
+            Cow::Borrowed(DEFAULT_NAMESPACE)
+        } else {
+            Cow::Owned(namespace.to_owned())
+        };
+        Arc::new(Self {
+            namespace,
+            ops: ops.into(),
+        })
+    }
+
     /// The name of an operation's namespace.
     pub fn namespace_of<'a>(&'a self, op: &'a Op) -> &'a str {
         op.namespace.as_deref().unwrap_or(&self.namespace)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use firn_engine::{ScanOptions, WriteBatch, WriteOptions, formats};
 use firn_io::rng::Rng;
-use firn_kv::storage::{Collection, Type};
+use firn_kv::storage::{Collection, Elements, Type};
 
 use crate::context::Context;
 use crate::state::Redis;
@@ -140,7 +140,11 @@ async fn overwriting_one_field_agrees_with_the_general_path() {
             "{step}"
         );
     }
-    assert_eq!(metadata(&redis, "k").unwrap()[1], PAGED_FORM);
+    assert!(
+        Collection::from_metadata(b"k", &metadata(&redis, "k").unwrap())
+            .unwrap()
+            .has_unread_pages()
+    );
 }
 
 #[tokio::test]

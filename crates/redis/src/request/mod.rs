@@ -277,7 +277,7 @@ impl CommandResponse {
     /// Appends an error as the reply to each of the next `count` commands of a pipeline.
     pub fn append_error(&mut self, error: &CommandError, count: usize) {
         let mut reply = ReplyBuffer::new();
-        reply.write_tagged_error(&error);
+        reply.write_tagged_error(error);
         for _ in 0..count {
             self.reply.extend_from_slice(&reply.bytes);
             self.ends.push(self.reply.len());

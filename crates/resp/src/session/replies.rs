@@ -74,7 +74,7 @@ impl Session {
             Outcome::Ran(response) => Replies::Each(response),
             Outcome::Refused(_, error) => {
                 refusal = ReplyBuffer::new();
-                refusal.write_tagged_error(&error);
+                refusal.write_tagged_error(error);
                 Replies::Error(&refusal.bytes)
             }
         };
@@ -196,7 +196,7 @@ impl Session {
         let before = self.out.bytes.len();
         match result {
             Ok(receivers) => self.out.count(*receivers),
-            Err(error) => self.out.write_error(&error),
+            Err(error) => self.out.write_error(error),
         }
         self.count_error_reply(before);
         let messages = std::mem::take(&mut self.request.messages);

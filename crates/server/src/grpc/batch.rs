@@ -25,16 +25,9 @@ pub(crate) async fn batch(
     for (index, op) in request.ops.into_iter().enumerate() {
         ops.push(operation(service, op).map_err(|e| e.at(index))?);
     }
-    let namespace = kv::namespace(&request.namespace).to_owned();
+    let namespace = kv::namespace(&request.namespace);
     let done = service
-        .apply(
-            KvBatch {
-                namespace,
-                ops: ops.into(),
-            },
-            durability,
-            key?,
-        )
+        .apply(KvBatch::new(namespace, ops), durability, key?)
         .await?;
     let results = done.results.into_iter().map(|result| Found {
         entry: result.map(|(key, found)| Entry {

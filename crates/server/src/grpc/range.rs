@@ -145,6 +145,11 @@ impl Sink for ProtoSink {
         Ok(())
     }
 
+    fn expect_bytes(&mut self, bytes: usize) {
+        // The encoding adds to each entry.
+        self.out.reserve(bytes + bytes / 2);
+    }
+
     fn waiting_bytes(&self) -> usize {
         self.out.len()
     }

@@ -314,6 +314,7 @@ mod tests {
         assert!(renderer.take().is_none());
 
         renderer.end(Progress {
+            time_ms: None,
             version: 7,
             token: Some("t"),
             unreachable: &[1, 2],

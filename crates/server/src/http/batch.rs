@@ -34,11 +34,9 @@ pub(crate) async fn batch(
         Some(contender) => Some(precedence.admit(contender, ns, &ops).await),
         None => None,
     };
-    let namespace = ns.to_owned();
-    let ops = ops.into();
     let done = frontend
         .service
-        .apply(KvBatch { namespace, ops }, durability, key)
+        .apply(KvBatch::new(ns, ops), durability, key)
         .await;
     if let Some(commit) = commit {
         precedence.settle(commit, done.as_ref().err());

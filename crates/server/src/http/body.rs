@@ -69,13 +69,14 @@ impl Upload {
 #[derive(Debug, Default)]
 pub(crate) struct Received {
     pub(crate) bytes: Bytes,
-    permits: Vec<OwnedSemaphorePermit>,
+    for_bytes: Option<OwnedSemaphorePermit>,
+    for_items: Option<OwnedSemaphorePermit>,
 }
 
 impl Received {
     /// Waits until there is also room for this many parsed [`items`].
     pub(crate) async fn reserve_items(&mut self, core: &Core, count: usize) {
-        self.permits.extend(items::reserve(core, count).await);
+        self.for_items = items::reserve(core, count).await;
     }
 
     /// Takes the bytes. The reservation stays, and covers whatever the caller builds from them.
@@ -129,7 +130,8 @@ async fn receive_all(
     let mut received = Received::default();
     let mut collected = BytesMut::new();
     let mut total = 0;
-    loop {
+    // An HTTP/2 stream that was reset may look ended too, so only the length proves that the body is whole.
+    while total == 0 || total != content_length || !body.is_end() {
         let Ok(frame) = tokio::time::timeout(idle_timeout, body.frame()).await else {
             let detail = format!(
                 "no byte of the body arrived for {} s (limits.body_timeout)",
@@ -152,12 +154,10 @@ async fn receive_all(
         if total > limit {
             return Err(Error::limit(code, name, limit, total));
         }
-        match service.store().budget().reserve_body(data.len()) {
-            Ok(permit) => match received.permits.last_mut() {
-                Some(first) => first.merge(permit),
-                None => received.permits.push(permit),
-            },
-            Err(refused) => return Err(refused),
+        let permit = service.store().budget().reserve_body(data.len())?;
+        match &mut received.for_bytes {
+            Some(first) => first.merge(permit),
+            None => received.for_bytes = Some(permit),
         }
         if received.bytes.is_empty() && collected.is_empty() {
             received.bytes = data;
@@ -409,6 +409,11 @@ impl Sink for JsonSink {
             self.out.push(b'\n');
         }
         Ok(())
+    }
+
+    fn expect_bytes(&mut self, bytes: usize) {
+        // The encoding adds to each entry.
+        self.out.reserve(bytes + bytes / 2);
     }
 
     fn waiting_bytes(&self) -> usize {

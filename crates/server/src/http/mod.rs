@@ -312,7 +312,10 @@ pub(crate) fn written(mut reply: Reply, version: u64, durability: Durability) ->
     const VERSION: HeaderName = HeaderName::from_static(KV_VERSION);
     const DURABILITY: HeaderName = HeaderName::from_static(KV_DURABILITY);
     let headers = reply.headers_mut();
-    headers.insert(VERSION, HeaderValue::from(version));
+    // `HeaderValue::from` would allocate twice.
+    if let Ok(version) = HeaderValue::from_str(itoa::Buffer::new().format(version)) {
+        headers.insert(VERSION, version);
+    }
     headers.insert(
         DURABILITY,
         HeaderValue::from_static(durability_name(durability)),

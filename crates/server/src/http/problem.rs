@@ -106,7 +106,9 @@ fn reply_with(error: &Error, body: Problem) -> Response<ReplyBody> {
 
 /// The entity tag of a version.
 pub(crate) fn etag(version: u64) -> HeaderValue {
-    let mut tag = Vec::with_capacity(22);
+    let digits = version.checked_ilog10().unwrap_or(0) as usize + 1;
+    // With spare capacity, `Bytes` would allocate again.
+    let mut tag = Vec::with_capacity(digits + "\"\"".len());
     tag.push(b'"');
     text::push_number(&mut tag, version);
     tag.push(b'"');

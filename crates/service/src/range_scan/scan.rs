@@ -17,6 +17,7 @@ use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::{Detail, TypedValues};
 use firn_shard::scan::range::ChunkSource;
 use firn_store::Store;
+use firn_store::budget::UNCOUNTED_BUFFER_BYTES;
 use firn_store::error::Result;
 use firn_store::fingerprint::{EntryHash, Fingerprint};
 use firn_store::permit::Permit;
@@ -37,6 +38,8 @@ pub trait Sink: Send + 'static {
     /// # Errors
     /// An error ends the scan.
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()>;
+    /// Announces entries of about this many bytes, so that the buffer need not grow in steps.
+    fn expect_bytes(&mut self, _bytes: usize) {}
     /// The number of bytes buffered in the sink.
     fn waiting_bytes(&self) -> usize;
     /// Whether a keys-only scan must look up [`EntryRef::kind`], which costs a read for each collection.
@@ -361,6 +364,12 @@ impl<S: Sink> RangeScan<S> {
             && !matches!(self.source, Source::Done)
         {
             permit.renew(self.store.access())?;
+        }
+        if let Source::Fetched { chunks, .. } = &self.source
+            && let Some(chunk) = chunks.front()
+        {
+            self.sink
+                .expect_bytes(chunk.encoded_bytes().min(UNCOUNTED_BUFFER_BYTES));
         }
         while self.sink.waiting_bytes() < chunk_bytes && !self.memory.must_wait() {
             let mut dumped = Vec::new();

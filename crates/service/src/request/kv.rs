@@ -324,10 +324,7 @@ impl Service {
             action,
             condition: write.condition,
         };
-        let batch = KvBatch {
-            namespace: namespace.to_owned(),
-            ops: [op].into(),
-        };
+        let batch = KvBatch::new(namespace, [op]);
         let applied = self
             .apply(batch, write.durability, options.idempotency_key)
             .await;

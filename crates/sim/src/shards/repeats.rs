@@ -88,7 +88,10 @@ impl Write {
             namespace: NAMESPACE.into(),
             ops: self.counters.iter().map(op_of).collect(),
         };
-        match service.apply(batch, Durability::Sync, Some(self.key)).await {
+        match service
+            .apply(batch.into(), Durability::Sync, Some(self.key))
+            .await
+        {
             Ok(done) => {
                 let values = done.results.iter().flatten().map(|(_, found)| &found.value);
                 Ok(Answer {

@@ -370,7 +370,7 @@ pub(crate) fn xread(s: &mut Context, args: Args<'_>) -> CommandResult {
         s.out.bulk(key);
         write_range(
             s,
-            &stream,
+            stream,
             (*first, Id::MAX),
             false,
             options.count,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use firn_engine::{Db, Namespace, Options, ScanOptions, WriteBatch, WriteOptions};
 use firn_io::Env;
 use firn_io::clock::ManualClock;
+use firn_kv::Kv;
 use firn_kv::storage::pointers;
 use firn_replica::index_marks::ENTRIES;
 use firn_replica::transport::BoxFuture;
@@ -69,7 +70,7 @@ impl Fixture {
             ..Options::default()
         };
         let db = Db::open_with(env.clone(), dir, options).unwrap();
-        let redis = Redis::new(Store::standalone(db.clone(), parts));
+        let redis = Redis::new(Kv::new(Store::standalone(db.clone(), parts)));
         Self {
             reclaimer: Reclaimer::new(Arc::clone(&redis)),
             upkeep: Upkeep::default(),

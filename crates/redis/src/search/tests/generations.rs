@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::{Durability, ScanOptions, WriteBatch, WriteOptions};
+use firn_kv::Kv;
 use firn_replica::index_marks::{ENTRIES, MARK};
 use firn_store::backend::batch::Batch;
 
@@ -300,7 +301,7 @@ async fn a_hash_that_exceeds_the_budget_stops_no_build_and_can_be_shrunk() {
     const FIELD_BYTES: usize = 512 << 10;
     let (db, mut parts) = firn_store::testing::database().unwrap();
     parts.limits.inflight_bytes = 8 * FIELD_BYTES as u64;
-    let redis = Redis::new(firn_store::Store::standalone(db, parts));
+    let redis = Redis::new(Kv::new(firn_store::Store::standalone(db, parts)));
     let names: Vec<_> = (0..10).map(|number| format!("f{number}")).collect();
     for name in &names {
         let command = format!("HSET d:1 {name} {}", "x".repeat(FIELD_BYTES));

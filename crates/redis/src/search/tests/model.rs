@@ -7,6 +7,7 @@ use firn_engine::{Db, Durability, Options};
 use firn_io::Env;
 use firn_io::fs::mem::{CrashMode, MemFs};
 use firn_io::rng::Rng;
+use firn_kv::Kv;
 use firn_store::Store;
 use firn_store::store::Parts;
 
@@ -52,7 +53,7 @@ fn open(disk: &MemFs, parts: &Parts) -> Arc<Redis> {
         exec,
     };
     let db = Db::open_with(env, "/db", Options::default()).unwrap();
-    Redis::new(Store::standalone(db, parts))
+    Redis::new(Kv::new(Store::standalone(db, parts)))
 }
 
 /// What a kill or a power loss would leave now.

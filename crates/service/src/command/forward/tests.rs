@@ -1,3 +1,5 @@
+use firn_kv::Kv;
+
 use super::follower::{Fate, Follower};
 use super::*;
 
@@ -13,7 +15,7 @@ fn forwarder(fates: Vec<Fate>) -> (Arc<Follower>, Arc<Forwarder>) {
 
 fn forwarder_at(format_version: u16, fates: Vec<Fate>) -> (Arc<Follower>, Arc<Forwarder>) {
     let (follower, store) = Follower::start(format_version, fates);
-    (follower, Forwarder::new(&Redis::new(store)))
+    (follower, Forwarder::new(&Redis::new(Kv::new(store))))
 }
 
 /// Runs one command, or several as a pipeline.

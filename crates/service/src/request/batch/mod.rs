@@ -44,9 +44,7 @@ impl Service {
         ops: Vec<Op>,
         durability: Durability,
     ) -> BoxFuture<'_, Result<BatchWritten>> {
-        let namespace = namespace.to_owned();
-        let ops = ops.into();
-        Box::pin(self.apply(KvBatch { namespace, ops }, durability, None))
+        Box::pin(self.apply(KvBatch::new(namespace, ops), durability, None))
     }
 
     /// Applies a batch atomically. With an idempotency key, a repeat has no effect and gets the first result.
@@ -56,11 +54,10 @@ impl Service {
     /// full disk or a poisoned log. [`Error::index`] is the operation that failed.
     pub async fn apply(
         &self,
-        batch: KvBatch,
+        batch: Arc<KvBatch>,
         durability: Durability,
         key: Option<IdempotencyKey>,
     ) -> Result<BatchWritten> {
-        let batch = Arc::new(batch);
         let durability = self.store().effective_durability(durability);
         let namespaces = self.validate(&batch).await?;
         let notify_flags = self.redis().notify_flags();
@@ -165,10 +162,7 @@ impl Service {
             action: Action::DeleteRange { range },
             condition: None,
         };
-        let batch = KvBatch {
-            namespace: namespace.to_owned(),
-            ops: [op].into(),
-        };
+        let batch = KvBatch::new(namespace, [op]);
         Box::pin(async move {
             self.apply(batch, durability, key)
                 .await

@@ -14,6 +14,7 @@ use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};
 use firn_store::error::{Error, Result, unacknowledged};
 use firn_store::expiry::Expiry;
 use firn_store::idempotency::{ResultSlot, StoredResult, WrittenVersions};
+use firn_store::pool::WorkKind;
 use firn_store::store::write::Versions;
 
 use crate::request::batch::validate::Namespaces;
@@ -118,9 +119,11 @@ impl Service {
         let ops = &plain.batch.ops;
         let has_condition = |&index: &usize| ops[index].condition.is_some();
         let conditional: Vec<usize> = (0..ops.len()).filter(has_condition).collect();
-        let bytes = plain.batch.bytes();
-        let build = move || plain.encode();
-        let (batch, write_indexes) = self.store().inline_or_blocking(bytes, build).await?;
+        let (batch, write_indexes) = if plain.batch.bytes() <= INLINE_WRITE_BYTES {
+            plain.encode()?
+        } else {
+            Box::pin(self.store().queue(WorkKind::Write, || plain.encode())).await?
+        };
         match self
             .commit(batch, !conditional.is_empty(), durability)
             .await
