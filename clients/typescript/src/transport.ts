@@ -124,10 +124,11 @@ class Call {
   private sentAt = 0;
 
   constructor(
-    { session, renewal, silenceLimitMs }: Transport,
+    private readonly transport: Transport,
     private readonly request: Request,
     timeoutMs: number,
   ) {
+    const { session, renewal, silenceLimitMs } = transport;
     this.isUrgent = request.isUrgent ?? false;
     this.session = session;
     this.slots = renewal ? session.renewalSlots : session.slots;
@@ -173,6 +174,8 @@ class Call {
   async prepareRetry(error: unknown): Promise<boolean> {
     const pauseMs = this.attempts.planRetry(error, performance.now() - this.sentAt);
     if (pauseMs === undefined) return false;
+    // A load balancer may choose a frozen node twice, and a doubled limit would use up the TTL.
+    if (this.transport.renewal) this.attempts.silenceLimitMs = this.transport.silenceLimitMs;
     if (pauseMs > 0) {
       // Let calls to other keys pass, and those that will free a snapshot.
       if (hasCode(error, ONLY_SOME_KEYS) || this.request.opensSnapshot) this.release();

@@ -185,6 +185,9 @@ class _Call:
         pause = self._attempts.plan_retry(error, time.monotonic() - self._sent_at)
         if pause is None:
             return False
+        if self._transport.is_for_renewal:
+            # A load balancer may choose a frozen node twice, and a doubled limit would use up the TTL.
+            self._attempts.silence_limit = self._transport.silence_limit
         if pause:
             # Let calls to other keys pass, and those that will free a snapshot.
             if error.code in _ONLY_SOME_KEYS or self._request.opens_snapshot:
