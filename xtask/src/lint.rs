@@ -25,7 +25,7 @@ const UNLINTED: &str = include_str!("../unlinted.txt");
 /// Directories with generated or downloaded files.
 const SKIPPED_DIRS: [&str; 4] = [".git", "corpus", "node_modules", "target"];
 /// The directories of the Python client, and of the programs that import it.
-const CLIENT_DIRS: [&str; 2] = ["clients/python", "examples"];
+const CLIENT_DIRS: [&str; 3] = ["bench/clients", "clients/python", "examples"];
 /// How much of a file is searched for its interpreter.
 const SHEBANG_BYTES: u64 = 128;
 
@@ -72,12 +72,13 @@ fn python(tools: &SearchPath, files: &[&Path]) -> Result {
     for file in scripts {
         run(&format!("mypy {}", file.display()), mypy().arg(file))?;
     }
-    let with_httpx = clients::virtualenv("tools/httpx", &["httpx==0.28.1"])?;
+    let libraries = ["httptools==0.9.0", "redis==8.1.0"];
+    let with_libraries = clients::virtualenv("tools/client-libraries", &libraries)?;
     run(
         "mypy clients/python",
         mypy()
             .arg("--python-executable")
-            .arg(with_httpx)
+            .arg(with_libraries)
             .args(of_client),
     )
 }

@@ -25,6 +25,7 @@ use std::time::Duration;
 use firn_service::budget::{Allowance, Budget, TurnKind, UNCOUNTED_BUFFER_BYTES};
 use firn_service::error::Error;
 use firn_service::input_buffer::{ClientStream, InputBuffer};
+use firn_service::pool::has_used_slice;
 use firn_service::redis::error::fault_of;
 use firn_service::redis::read_ahead;
 use firn_service::store::cold::ColdRetries;
@@ -37,12 +38,11 @@ use crate::command::Table;
 use crate::connection::socket::{MAX_IDLE_BUFFER, RespTimeouts, Socket};
 use crate::long_reads::{LONG_READ_BYTES, LongRead};
 use crate::parse::{ParseStatus, Parser, ProtocolError};
-use crate::sentinel_table;
 use crate::session::{Session, Wait};
 use crate::shared::Shared;
 use crate::stats::ThreadCounters;
-use crate::table;
 use crate::wait::{SessionWait, Suspension};
+use crate::{sentinel_table, table};
 
 /// Replies are flushed when this many bytes are buffered, even if more commands are pending.
 pub const OUT_BYTES: usize = 1 << 20;
@@ -253,6 +253,9 @@ impl Connection {
             }
             self.has_command = false;
             commands_left -= 1;
+            if self.session.may_block && has_used_slice() {
+                commands_left = 0;
+            }
             if self.session.closing {
                 return Next::Close;
             }

@@ -22,6 +22,7 @@ use firn_service::{Core, durability_name};
 use hyper::server::conn::http1;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 
 use crate::backup::Backups;
 use crate::cluster::Cluster;
@@ -395,6 +396,9 @@ async fn run_with(
         server = Box::pin(starting) => server?,
     };
     let config = &server.config;
+    // Dropping the set ends the task.
+    let mut trimming = JoinSet::new();
+    trimming.spawn(trim::keep_trimming(config.memory_bytes));
     let auth = if !server.core.store().access().is_loaded() {
         "pending (waiting for the cluster's users)"
     } else if server.core.store().access().is_on() {
@@ -483,7 +487,6 @@ pub fn main_with(config: Config, options: StartOptions) -> Result<(), ServeError
         .enable_all()
         .build()?;
     is_built.store(true, Ordering::Relaxed);
-    runtime.spawn(trim::keep_trimming(config.memory_bytes));
     let result = runtime.block_on(run_with(config, options, termination()));
     // Tasks that are still running have already had `drain_timeout`.
     runtime.shutdown_timeout(ABORT_TIMEOUT);

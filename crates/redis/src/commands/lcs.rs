@@ -1,5 +1,7 @@
 //! `LCS`: the longest common subsequence of two strings.
 
+use firn_kv::meter::cost;
+
 use crate::context::{Context, max_bulk};
 use crate::error::{CommandResult, SYNTAX, command_error};
 use crate::syntax::args::{Args, int};
@@ -55,6 +57,7 @@ pub(crate) fn lcs(s: &mut Context, args: Args<'_>) -> CommandResult {
     s.memory().add((a.len() + 1) * width * size_of::<u32>())?;
     let mut lens = vec![0_u32; (a.len() + 1) * width];
     for i in 1..=a.len() {
+        s.spend(width * cost::COMPARISON)?;
         for j in 1..=b.len() {
             lens[i * width + j] = if a[i - 1] == b[j - 1] {
                 lens[(i - 1) * width + j - 1] + 1

@@ -135,12 +135,27 @@ pub(super) async fn run(
         (connection, next)
     };
     let mut pool_task = pin!(store.pool().queue(kind, work));
-    let (mut connection, next) = loop {
+    let mut has_sent_part = false;
+    let done = loop {
         tokio::select! {
             biased;
             // If the write fails, `parts` is dropped, and the command fails at its next part.
-            Some(part) = parts.recv() => socket.write_bytes(&part, true).await?,
-            done = &mut pool_task => break done.map_err(io::Error::other)?,
+            Some(part) = parts.recv() => {
+                has_sent_part = true;
+                socket.write_bytes(&part, true).await?;
+            }
+            done = &mut pool_task => break done,
+        }
+    };
+    let (mut connection, next) = match done {
+        Ok(done) => done,
+        Err(error) => {
+            // A client that has closed only its sending half must not take the end of the input for an empty reply.
+            if kind == WorkKind::Read && has_reply && !has_sent_part {
+                let line = format!("-{} {}\r\n", error.code.resp_prefix(), error.detail);
+                socket.write_bytes(line.as_bytes(), true).await?;
+            }
+            return Err(io::Error::other(error));
         }
     };
     while let Ok(part) = parts.try_recv() {

@@ -192,8 +192,10 @@ impl<'a> Call<'a> {
                 limit,
             )
             .await?;
-            let item_count = items::estimate_in_json(&body.bytes);
-            body.reserve_items(&frontend.service, item_count).await;
+            // A raw value has a limit of its own, and is not parsed.
+            if code == Code::BodyTooLarge {
+                body.for_items = items::reserve_for_json(&frontend.service, &body.bytes).await?;
+            }
             self.received = Some(body);
         }
         let bytes = self.received.as_ref().map(|r| r.bytes.clone());

@@ -22,9 +22,9 @@ use crate::grpc::{
     BufferedCall, FRAMING_BYTES, GrpcBody, GrpcFrontend, LimitedRequestStream, MAX_OPEN_BYTES,
     MAX_SMALL_BYTES, Reply, kv, status, timeout,
 };
-use crate::http::RequestHandler;
 use crate::http::body::{Upload, receive};
 use crate::http::request::Request;
+use crate::http::{RequestHandler, items};
 use crate::net::timeouts::Activity;
 
 impl GrpcFrontend {
@@ -146,7 +146,7 @@ impl GrpcFrontend {
         let mut received = received?;
         if matches!(method.size, Size::Body) {
             let item_count = count_items(service, method.op, &received.bytes)?;
-            received.reserve_items(service, item_count).await;
+            received.for_items = items::reserve(service, item_count).await?;
         }
         let budget = frontend.core.store().budget();
         if matches!(method.op, "batch" | "command") {

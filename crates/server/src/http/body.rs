@@ -19,8 +19,8 @@ use hyper::body::Incoming;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::http::filling::Filling;
+use crate::http::problem;
 use crate::http::request::Request;
-use crate::http::{items, problem};
 
 /// An incoming request body, and the time that the server has waited for it.
 #[derive(Debug)]
@@ -70,15 +70,11 @@ impl Upload {
 pub(crate) struct Received {
     pub(crate) bytes: Bytes,
     for_bytes: Option<OwnedSemaphorePermit>,
-    for_items: Option<OwnedSemaphorePermit>,
+    /// The room for what is [parsed](super::items) from them.
+    pub(crate) for_items: Option<OwnedSemaphorePermit>,
 }
 
 impl Received {
-    /// Waits until there is also room for this many parsed [`items`].
-    pub(crate) async fn reserve_items(&mut self, core: &Core, count: usize) {
-        self.for_items = items::reserve(core, count).await;
-    }
-
     /// Takes the bytes. The reservation stays, and covers whatever the caller builds from them.
     pub(crate) fn take(&mut self) -> Bytes {
         std::mem::take(&mut self.bytes)

@@ -8,6 +8,7 @@ use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
 use firn_api::text;
 use firn_service::Core;
 use firn_service::error::{Error, Result};
+use firn_service::pool::{ENTRY_NANOS, WorkKind, spend};
 use firn_service::redis::value::Reply as RedisReply;
 use http::StatusCode;
 use http::request::Parts;
@@ -67,7 +68,11 @@ pub(crate) async fn command(
         out.push(b'}');
         Ok(out)
     };
-    let out = frontend.service.store().blocking(render).await?;
+    let out = frontend
+        .service
+        .store()
+        .queue(WorkKind::Small, render)
+        .await?;
     Ok(json_bytes(StatusCode::OK, out))
 }
 
@@ -107,6 +112,8 @@ fn push_list(out: &mut Vec<u8>, items: &[RedisReply]) {
 /// Writes a reply as JSON. UTF-8 becomes a string, other bytes `{"b64":..}`, and a map an object if all its keys are
 /// UTF-8.
 fn push(out: &mut Vec<u8>, reply: &RedisReply) {
+    // Only a read can be stopped, and this job is none.
+    let _ = spend(ENTRY_NANOS);
     match reply {
         RedisReply::Null => out.extend_from_slice(b"null"),
         RedisReply::Status(text) => text::push_json_string(out, text),

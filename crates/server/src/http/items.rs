@@ -1,5 +1,6 @@
 //! The memory of a parsed request. A body of many small items takes many times its size, so they are counted first.
 
+use bytes::Bytes;
 use firn_api::code::Code;
 use firn_service::Core;
 use firn_service::budget::UNCOUNTED_BUFFER_BYTES;
@@ -8,23 +9,45 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// About what an item takes until its request ends: a key, an argument, or a member of an operation.
 const ITEM_BYTES: usize = 128;
+/// A list, such as a command, takes as much as this many items besides its own.
+const ITEMS_PER_LIST: usize = 3;
 /// An operation of a batch has at most this many members, unless it lists those that it does not use.
 const ITEMS_PER_OPERATION: u64 = 10;
 /// Apart from that, a request may have one item for this much of `limits.inflight_bytes`.
 const LIMIT_BYTES_PER_ITEM: u64 = 24;
 
 /// Waits for room for this many items. The result must last as long as they do.
-pub(crate) async fn reserve(core: &Core, items: usize) -> Option<OwnedSemaphorePermit> {
+pub(crate) async fn reserve(core: &Core, items: usize) -> Result<Option<OwnedSemaphorePermit>> {
     let bytes = items * ITEM_BYTES;
     if bytes <= UNCOUNTED_BUFFER_BYTES {
-        return None;
+        return Ok(None);
     }
-    core.store().budget().reserve_parsed(bytes).await
+    core.store().budget().reserve_parsed(bytes).await.map(Some)
+}
+
+/// Like [`check`] and [`reserve`], for a JSON text. Only if an estimate does not fit are its items counted exactly.
+pub(crate) async fn reserve_for_json(
+    core: &Core,
+    json: &Bytes,
+) -> Result<Option<OwnedSemaphorePermit>> {
+    let bytes = estimate_in_json(json) * ITEM_BYTES;
+    if bytes <= UNCOUNTED_BUFFER_BYTES {
+        return Ok(None);
+    }
+    if let Some(permit) = core.store().budget().try_reserve_parsed(bytes) {
+        return Ok(Some(permit));
+    }
+    let text = json.clone();
+    let count = core.inline_or_blocking(json.len(), move |_| Ok(count_in_json(&text)));
+    let items = Box::pin(count).await?;
+    check(core, items)?;
+    reserve(core, items).await
 }
 
 /// At least the number of items in a JSON text.
-pub(crate) fn estimate_in_json(json: &[u8]) -> usize {
-    1 + memchr::memchr_iter(b',', json).count()
+fn estimate_in_json(json: &[u8]) -> usize {
+    let count = |byte| memchr::memchr_iter(byte, json).count();
+    1 + count(b',') + ITEMS_PER_LIST * count(b'[')
 }
 
 fn count_in_json(json: &[u8]) -> usize {
@@ -38,6 +61,7 @@ fn count_in_json(json: &[u8]) -> usize {
                 bytes.next();
             }
             b',' if !is_in_string => items += 1,
+            b'[' if !is_in_string => items += ITEMS_PER_LIST,
             _ => {}
         }
     }
@@ -65,11 +89,6 @@ pub(crate) fn check(core: &Core, items: usize) -> Result<()> {
     Err(error)
 }
 
-/// Like [`check`], for a JSON text with this [estimate](estimate_in_json).
-pub(crate) fn check_json(core: &Core, json: &[u8], estimate: usize) -> Result<()> {
-    check(core, estimate).or_else(|_| check(core, count_in_json(json)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -77,7 +96,7 @@ mod tests {
     #[test]
     fn commas_in_strings_are_no_items() {
         let json = br#"["a,b","\",","\\",{"c":1,"d":2}]"#;
-        assert_eq!(count_in_json(json), 5);
-        assert_eq!(estimate_in_json(json), 7);
+        assert_eq!(count_in_json(json), 5 + ITEMS_PER_LIST);
+        assert_eq!(estimate_in_json(json), 7 + ITEMS_PER_LIST);
     }
 }

@@ -226,12 +226,8 @@ impl RequestHandler {
         let mut received = receive(&self.service, body, body_timeout, code, name, limit).await?;
         let bytes = received.take();
         let len = bytes.len();
-        let item_count = items::estimate_in_json(&bytes);
-        received.reserve_items(&self.service, item_count).await;
-        let parse = move |core: &Core| {
-            items::check_json(core, &bytes, item_count)?;
-            parse(core, &bytes.slice_ref(text::without_mark(&bytes)))
-        };
+        received.for_items = items::reserve_for_json(&self.service, &bytes).await?;
+        let parse = move |core: &Core| parse(core, &bytes.slice_ref(text::without_mark(&bytes)));
         let parse_result = self.service.inline_or_blocking(len, parse).await;
         Ok((parse_result?, received))
     }

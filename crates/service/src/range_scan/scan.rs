@@ -462,9 +462,11 @@ impl<S: Sink> RangeScan<S> {
         Ok(())
     }
 
-    /// A task of the server must not be refused.
+    /// A task of the server must not be refused, nor a stream that has sent entries.
     pub(super) fn work_kind(&self) -> WorkKind {
-        if self.sink.is_for_client() {
+        let has_sent_entries =
+            self.count > 0 && self.sink.waiting_bytes() == 0 && !self.query.count_only;
+        if self.sink.is_for_client() && !has_sent_entries {
             WorkKind::Read
         } else {
             WorkKind::Other

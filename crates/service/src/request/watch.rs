@@ -510,7 +510,7 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
             }
         }
         if !caught_up {
-            tokio::task::coop::consume_budget().await;
+            tokio::task::yield_now().await;
             continue;
         }
         feed.watch.rest();

@@ -3,7 +3,7 @@
 //! | Use | While the pool is less full than | Otherwise |
 //! |---|---|---|
 //! | large buffers that a connection keeps for speed | a quarter | it uses small ones |
-//! | the parsed items of requests | half | one request goes on, and the others wait |
+//! | the parsed items of large requests | half | one request goes on, and the others wait |
 //! | medium replies, streamed ranges, what stalled clients hold | three quarters | half of the limit serves |
 //! | replies to writes that fit nowhere else | all | such writes are refused beforehand |
 
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use firn_replica::transport::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Budget;
 use crate::error::Result;
@@ -26,6 +26,9 @@ const LARGE_BUFFERS_BYTES: usize = 512 << 10;
 const OVERFLOW_DIVISOR: usize = 16;
 /// How often a request that waits to be parsed looks for room.
 const PARSE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_PARSE_WAIT: Duration = Duration::from_secs(30);
+/// Parsed items up to this size count like medium replies, so that they do not wait for large requests.
+const MAX_MEDIUM_PARSED_BYTES: usize = 512 << 10;
 
 impl Budget {
     /// The bytes of the pool that are in use.
@@ -69,19 +72,31 @@ impl Budget {
         }
     }
 
-    /// Waits for room for the parsed form of a request. Whoever has such room needs no more of it, and does not wait
-    /// for a client, so this ends.
-    pub fn reserve_parsed(&self, bytes: usize) -> BoxFuture<'_, Option<OwnedSemaphorePermit>> {
+    /// Reserves room for the parsed form of a request, if that needs no wait.
+    pub fn try_reserve_parsed(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        if bytes <= MAX_MEDIUM_PARSED_BYTES {
+            return self.reserve_counted_buffer(bytes).ok();
+        }
+        self.take_buffer(bytes, 2)
+    }
+
+    /// Waits for such room. One request at a time goes on without it.
+    ///
+    /// # Errors
+    /// Overloaded, if other requests keep the room for long.
+    pub fn reserve_parsed(&self, bytes: usize) -> BoxFuture<'_, Result<OwnedSemaphorePermit>> {
         Box::pin(async move {
+            let deadline = Instant::now() + MAX_PARSE_WAIT;
             let mut alone = pin!(Arc::clone(&self.0.large_request).acquire_owned());
-            loop {
-                if let Some(permit) = self.take_buffer(bytes, 2) {
-                    return Some(permit);
+            while Instant::now() < deadline {
+                if let Some(permit) = self.try_reserve_parsed(bytes) {
+                    return Ok(permit);
                 }
                 if let Ok(permit) = timeout(PARSE_RETRY_INTERVAL, &mut alone).await {
-                    return permit.ok();
+                    return permit.map_err(|_| self.exhausted());
                 }
             }
+            Err(self.exhausted())
         })
     }
 
@@ -136,5 +151,19 @@ mod tests {
         assert_eq!(written.len(), 4);
         drop((large, medium, body, written));
         assert_eq!((budget.buffer_bytes(), budget.used_bytes()), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_parsed_requests_take_turns_and_medium_ones_pass() {
+        let budget = Budget::new(&firn_api::limits::Limits::default());
+        let large = budget.limit_bytes();
+        let first = budget.reserve_parsed(large).await.unwrap();
+        assert!(budget.try_reserve_parsed(MAX_MEDIUM_PARSED_BYTES).is_some());
+        assert_eq!(
+            budget.reserve_parsed(large).await.unwrap_err().code,
+            firn_api::code::Code::Overloaded
+        );
+        let (second, ()) = tokio::join!(budget.reserve_parsed(large), async { drop(first) });
+        assert!(second.is_ok());
     }
 }

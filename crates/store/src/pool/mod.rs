@@ -23,7 +23,7 @@ use firn_replica::task_report::TaskReporter;
 use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
 use queue::Queue;
-pub use queue::{QueueStats, WorkKind};
+pub use queue::{QueueStats, WorkKind, has_used_slice};
 use request::{AnyValue, AnyWork};
 use tokio::sync::watch;
 

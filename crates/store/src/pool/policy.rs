@@ -7,8 +7,8 @@
 //!
 //! 1. **Within a level, a job that has begun goes first.** Jobs that shared a CPU would all finish late.
 //! 2. **Then come writes,** in the order of their arrival, because they hold latches or memory.
-//! 3. **Other jobs go in that order too, until the oldest has waited for [`STANDING_DELAY`].** Then the newest goes
-//!    first, whose client is still there.
+//! 3. **Other jobs go in that order too, as long as their clients wait.** If the queue stands and clients leave, the
+//!    newest goes first, whose client is still there.
 //! 4. **Nobody starves.** One of [`OLDEST_SHARE`] turns goes to the oldest of those jobs.
 //! 5. **No job keeps a place for longer than [`LEASE`]** without coming back. So jobs that wait for each other, or for
 //!    anything that they have not announced, cannot stop the queue.
@@ -27,6 +27,10 @@ const WEIGHTS: [u32; 4] = [1, 2, 4, 4];
 /// Jobs of the last level take turns of this length.
 const LONG_TURN: Duration = Duration::from_millis(256);
 const STANDING_DELAY: Duration = Duration::from_millis(250);
+/// How long a client that has left counts as a sign that others will.
+const DEPARTURE_MEMORY: Duration = Duration::from_secs(5);
+/// After this delay the newest goes first anyway, because another node cannot say that its clients have left.
+const MAX_ORDERLY_DELAY: Duration = Duration::from_secs(5);
 const OLDEST_SHARE: u64 = 4;
 pub(super) const LEASE: Duration = Duration::from_millis(50);
 /// Each job that has begun holds a thread. Beyond this number only writes begin, so threads remain for small reads.
@@ -72,11 +76,16 @@ impl<W> Level<W> {
     }
 
     /// The next job that has not run in this level.
-    fn next_turn(&mut self, now: Duration, admits_others: bool) -> Option<Candidate<W>> {
+    fn next_turn(
+        &mut self,
+        now: Duration,
+        max_delay: Duration,
+        admits_others: bool,
+    ) -> Option<Candidate<W>> {
         let Some(oldest) = self.others.front().filter(|_| admits_others) else {
             return self.writes.pop_front();
         };
-        let is_standing = now >= oldest.since + STANDING_DELAY;
+        let is_standing = now >= oldest.since + max_delay;
         self.turns += 1;
         if self.turns.is_multiple_of(OLDEST_SHARE) {
             self.others.pop_front()
@@ -106,6 +115,7 @@ pub(super) struct Policy<W> {
     served: Duration,
     /// The jobs that count against [`MAX_BEGUN`].
     begun: Vec<JobId>,
+    last_departure: Option<Duration>,
 }
 
 fn level_of(used: Duration) -> usize {
@@ -120,6 +130,7 @@ impl<W> Policy<W> {
             levels: std::array::from_fn(|_| Level::new()),
             served: Duration::ZERO,
             begun: Vec::new(),
+            last_departure: None,
         }
     }
 
@@ -170,6 +181,11 @@ impl<W> Policy<W> {
         self.begun.retain(|begun| *begun != id);
     }
 
+    /// Records that a client has not waited for its result.
+    pub(super) fn record_departure(&mut self, now: Duration) {
+        self.last_departure = Some(now);
+    }
+
     /// Removes a job that wants a place.
     pub(super) fn withdraw(&mut self, id: JobId) -> Option<W> {
         let levels = self.levels.iter_mut();
@@ -189,6 +205,14 @@ impl<W> Policy<W> {
         if self.taken.len() == self.place_count {
             return None;
         }
+        let are_clients_leaving = self
+            .last_departure
+            .is_some_and(|at| now < at + DEPARTURE_MEMORY);
+        let max_delay = if are_clients_leaving {
+            STANDING_DELAY
+        } else {
+            MAX_ORDERLY_DELAY
+        };
         let may_begin = self.begun.len() < MAX_BEGUN;
         let admits_others = |index: usize| index > 0 || may_begin;
         let levels = self.levels.iter_mut().enumerate();
@@ -199,7 +223,7 @@ impl<W> Policy<W> {
         let job = if let Some(job) = level.begun.pop_front() {
             job
         } else {
-            let job = level.next_turn(now, admits_others(index))?;
+            let job = level.next_turn(now, max_delay, admits_others(index))?;
             if index == 0 && !job.is_write {
                 self.begun.push(job.id);
             }

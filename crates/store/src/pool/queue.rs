@@ -23,6 +23,16 @@ const SLICE: Duration = Duration::from_millis(1);
 /// After this long without a place, a job runs up to its next checkpoint, to notice its timeout or a `SCRIPT KILL`.
 const MAX_LEASES_ASLEEP: usize = 20;
 
+thread_local! {
+    static HAS_USED_SLICE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the job on this thread has used a whole slice. A job of several requests should then end with the current
+/// one, so that it holds no thread while the others wait.
+pub fn has_used_slice() -> bool {
+    HAS_USED_SLICE.get()
+}
+
 /// How a job enters the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkKind {
@@ -133,6 +143,7 @@ impl Queue {
     pub(super) fn abandon(&self, state: &JobState) {
         self.abandoned.fetch_add(1, Ordering::Relaxed);
         state.is_abandoned.store(true, Ordering::Relaxed);
+        self.policy.lock().record_departure(self.now());
         // Dropping the waker drops the job, or wakes it. That must happen outside the lock.
         let waker = self.policy.lock().withdraw(state.id);
         drop(waker);
@@ -166,6 +177,7 @@ impl Queue {
                 queue,
                 state,
             };
+            HAS_USED_SLICE.set(false);
             work::scheduled(Rc::new(running), job);
         };
         self.threads.submit(Priority::High, Box::new(run));
@@ -209,6 +221,7 @@ impl Running {
             .pause(candidate, self.used.get(), slice);
         self.used.update(|used| used + slice);
         self.has_place.set(false);
+        HAS_USED_SLICE.set(true);
         resumed
     }
 

@@ -75,6 +75,7 @@ impl Machine {
         self.jobs.retain(|id, job| {
             let is_dropped = self.now - job.arrival > age && self.policy.withdraw(*id).is_some();
             if is_dropped {
+                self.policy.record_departure(self.now * MILLI);
                 self.policy.finish(*id, self.now * MILLI);
             }
             !is_dropped
@@ -118,19 +119,23 @@ fn twice_the_capacity_leaves_most_of_it_to_timely_replies() {
 }
 
 #[test]
-fn patient_clients_all_get_their_turn() {
+fn patient_clients_go_in_order_and_never_starve() {
     const CLIENTS: u32 = 200;
     const SIZE: u32 = 3;
-    let mut machine = Machine::new();
-    (0..CLIENTS).for_each(|_| machine.submit(SIZE));
-    for _ in 0..10_000 {
-        if machine.tick().is_some() {
-            machine.submit(SIZE);
+    for (do_others_leave, max_rounds) in [(false, 1), (true, OLDEST_SHARE as u32)] {
+        let mut machine = Machine::new();
+        (0..CLIENTS).for_each(|_| machine.submit(SIZE));
+        for _ in 0..10_000 {
+            if do_others_leave {
+                machine.policy.record_departure(machine.now * MILLI);
+            }
+            if machine.tick().is_some() {
+                machine.submit(SIZE);
+            }
+            assert!(
+                machine.policy.delay(machine.now * MILLI) <= max_rounds * CLIENTS * SIZE * MILLI
+            );
         }
-        assert!(
-            machine.policy.delay(machine.now * MILLI)
-                <= OLDEST_SHARE as u32 * CLIENTS * SIZE * MILLI
-        );
     }
 }
 
