@@ -10,7 +10,7 @@
 
 use firn_api::code::Code;
 use firn_io::codec::{put_bytes, put_varint_u64};
-use firn_replica::wire::{Reader, Wire};
+use firn_replica::wire::Reader;
 use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
 use firn_store::pool::{ENTRY_NANOS, nanos_of_bytes};

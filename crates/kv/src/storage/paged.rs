@@ -161,7 +161,7 @@ mod tests {
     use std::convert::Infallible;
 
     use super::*;
-    use crate::storage::{PAGED_FORM, Type};
+    use crate::storage::PAGED_FORM;
 
     #[test]
     fn golden_bytes() {

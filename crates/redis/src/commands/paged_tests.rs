@@ -1,7 +1,6 @@
 //! Commands on collections whose elements are in pages.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use firn_engine::{ScanOptions, WriteBatch, WriteOptions, formats};

@@ -15,7 +15,6 @@
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_service::pool::WorkKind;
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, ALLOW, CONTENT_TYPE, ORIGIN,
@@ -204,17 +203,11 @@ fn escape(path: &[u8]) -> String {
 async fn metrics_page(call: &Call<'_>) -> DialectReply {
     let metrics = std::sync::Arc::clone(&call.frontend.metrics);
     let dialect_metrics = call.dialect_handler.counters.page();
-    let page =
-        call.frontend
-            .service
-            .store()
-            .queue(WorkKind::Small, move || {
-                let internal = |e: std::fmt::Error| {
-                    firn_service::error::Error::new(Code::Internal, e.to_string())
-                };
-                Ok(dialect_metrics.map_err(internal)?
-                    + &metrics.prometheus_page().map_err(internal)?)
-            });
+    let page = call.frontend.service.store().blocking(move || {
+        let internal =
+            |e: std::fmt::Error| firn_service::error::Error::new(Code::Internal, e.to_string());
+        Ok(dialect_metrics.map_err(internal)? + &metrics.prometheus_page().map_err(internal)?)
+    });
     match page.await {
         Ok(page) => {
             let kind = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
