@@ -127,7 +127,8 @@ export class Lock {
     if (transaction.path !== this.path) throw new TypeError('the lock and the transaction are in different namespaces');
     const entry = await transaction.get(this.key);
     if (!entry || toBinary(entry.value) !== this.holder) {
-      this.lease.end();
+      // A snapshot may be older than the lock.
+      if (!transaction.source.at) this.lease.end();
       throw this.lostError();
     }
     transaction.locks.set(toBinary(this.key), this.holder);

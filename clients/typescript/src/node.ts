@@ -11,6 +11,8 @@ const LONGEST_IDLE_MS = 30_000;
 const PIECE_BYTES = 64 * 1024;
 const HTTP_PORT = 80;
 const HTTPS_PORT = 443;
+const DISPATCHER = Symbol.for('undici.globalDispatcher.1');
+const NEWER_DISPATCHER = Symbol.for('undici.globalDispatcher.2');
 
 interface Stream<Events> {
   on<Name extends keyof Events>(name: Name, listener: (value: Events[Name]) => void): void;
@@ -50,6 +52,8 @@ interface Modules {
 type Load = <Name extends keyof Modules>(name: Name) => Modules[Name];
 
 interface Runtime {
+  [DISPATCHER]?: Record<symbol, { connect?: unknown } | undefined>;
+  [NEWER_DISPATCHER]?: Runtime[typeof DISPATCHER];
   process?: { getBuiltinModule?: Load };
   navigator?: { userAgent?: string };
 }
@@ -65,6 +69,17 @@ export function nodeWire(base: string): Wire | undefined {
     wires.set(base, new NodeWire(base, process.getBuiltinModule));
   }
   return wires.get(base);
+}
+
+/** Whether the program or its environment has given `fetch` a proxy, certificates or a mock, which must then apply. */
+export function hasOwnDispatcher(): boolean {
+  const runtime = globalThis as Runtime;
+  const dispatcher = runtime[NEWER_DISPATCHER] ?? runtime[DISPATCHER];
+  if (!dispatcher) return false;
+  if (dispatcher.constructor.name !== 'Agent') return true;
+  // Any use of `fetch` installs an `Agent`, but one without these options.
+  const options = Object.getOwnPropertySymbols(dispatcher).find(({ description }) => description === 'options');
+  return options !== undefined && dispatcher[options]?.connect !== undefined;
 }
 
 class NodeWire implements Wire {

@@ -13,6 +13,8 @@ const RETRIED = [...FAIL_OVER, ...WAIT, ...ONLY_ELSEWHERE];
 
 /** A client that has never had a reply takes its addresses for wrong after this time. */
 const FIRST_CONTACT_LIMIT_MS = 3000;
+/** Without this limit, the queue of a program that always calls too fast would grow for ever. */
+const LONGEST_EXCUSED_WAIT_MS = 300_000;
 const MOST_TOKENS = 60;
 const MS_PER_TOKEN = 100;
 const TOKENS_PER_SUCCESS = 0.1;
@@ -42,6 +44,8 @@ export class Route {
   current = 0;
   hasHadReply = false;
   keylessUntil = 0;
+  /** When a call last got a result, or an error that is final. */
+  answeredAt = 0;
 
   constructor(readonly addresses: number) {}
 }
@@ -55,7 +59,9 @@ export function pauseFor({ code, problem }: FirnError, failingMs: number): numbe
 export class Attempts {
   address: number;
   hasAbandoned = false;
-  private readonly deadline: number;
+  private deadline: number;
+  private readonly latestDeadline: number;
+  private excusedUntil = 0;
   private failingSince: number | undefined;
   private failures = 0;
   private readonly codes: Record<string, number> = {};
@@ -70,15 +76,29 @@ export class Attempts {
   ) {
     this.address = route.current;
     this.deadline = performance.now() + timeoutMs;
+    this.latestDeadline = this.deadline + LONGEST_EXCUSED_WAIT_MS;
   }
 
   timeLeftMs(): number {
     return Math.max(0, this.deadline - performance.now());
   }
 
+  /** Gives back the time in the queue up to the last answer to another call. Returns whether there was any. */
+  excuseWait(queuedAt: number): boolean {
+    const { answeredAt } = this.route;
+    const excusedMs = Math.min(answeredAt - Math.max(queuedAt, this.excusedUntil), this.latestDeadline - this.deadline);
+    if (excusedMs <= 0) return false;
+    this.deadline += excusedMs;
+    this.excusedUntil = answeredAt;
+    return true;
+  }
+
   /** Takes the error and the duration of an attempt. Returns the pause before the next, or nothing to give up. */
   planRetry(error: unknown, durationMs = 0): number | undefined {
-    if (!(error instanceof FirnError) || !RETRIED.includes(error.code)) return undefined;
+    if (!(error instanceof FirnError) || !RETRIED.includes(error.code)) {
+      this.route.answeredAt = performance.now();
+      return undefined;
+    }
     const { code } = error;
     this.failingSince ??= performance.now();
     const failingMs = performance.now() - this.failingSince;

@@ -1,7 +1,7 @@
 /** The settings of a client, and what its calls share. */
 
 import { Exchange, type Timer } from './exchange.js';
-import { nodeWire } from './node.js';
+import { hasOwnDispatcher, nodeWire } from './node.js';
 import { Budget, Route } from './retry.js';
 import { Prober } from './silence.js';
 import { Slots } from './slots.js';
@@ -15,7 +15,7 @@ const RENEWAL_SLOTS = 2;
 const ID_DIGITS = 16;
 
 export interface Settings {
-  /** For each call with its retries. Default: 30 seconds. */
+  /** For each call with its retries. Default: 30 seconds, and up to 5 minutes in a queue that moves. */
   timeoutMs?: number;
   /** The number of calls that run at once. Further ones wait. Default: 60. */
   connections?: number;
@@ -29,6 +29,8 @@ export interface Settings {
 export class Session {
   readonly addresses: string[];
   readonly timeoutMs: number;
+  /** A timeout that the caller has chosen includes all waiting. */
+  readonly isPatient: boolean;
   readonly wires: Wire[];
   readonly probers: Prober[];
   readonly route: Route;
@@ -53,6 +55,7 @@ export class Session {
     if (typeof this.timeoutMs !== 'number' || !(this.timeoutMs > 0)) {
       throw new TypeError('timeoutMs must be a number above 0');
     }
+    this.isPatient = settings.timeoutMs === undefined;
     const connections = settings.connections ?? DEFAULT_CONNECTIONS;
     if (!Number.isInteger(connections) || connections < 1) {
       throw new TypeError('connections must be an integer of at least 1');
@@ -86,7 +89,14 @@ export function randomId(): string {
 
 function wireOf(base: string, settings: Settings): Wire {
   if (settings.fetch) return fetchWire(base, settings.fetch);
-  return nodeWire(base) ?? fetchWire(base, fetch);
+  const direct = nodeWire(base);
+  const fetching = fetchWire(base, fetch);
+  if (!direct) return fetching;
+  return {
+    base,
+    send: (message, listener) => (hasOwnDispatcher() ? fetching : direct).send(message, listener),
+    closeIdle: () => direct.closeIdle?.(),
+  };
 }
 
 function baseOf(address: string): string {

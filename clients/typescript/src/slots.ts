@@ -10,10 +10,13 @@ class Queue {
   private front: Notifier[] = [];
   private back: Notifier[] = [];
 
-  wait(timeoutMs: number): Promise<boolean> {
+  async wait(timeoutMs: number, moreMs: () => number): Promise<boolean> {
     const turn = new Notifier();
     this.back.push(turn);
-    return turn.wait(timeoutMs);
+    for (let leftMs = timeoutMs; leftMs > 0; leftMs = moreMs()) {
+      if (await turn.wait(leftMs)) return true;
+    }
+    return false;
   }
 
   /** Returns whether a call was still waiting. */
@@ -43,9 +46,10 @@ export class Slots {
     return true;
   }
 
-  acquire(timeoutMs: number, isUrgent = false): Promise<boolean> {
+  /** After the timeout, the caller keeps its place for as long as `moreMs` grants any time. */
+  acquire(timeoutMs: number, isUrgent = false, moreMs = () => 0): Promise<boolean> {
     if (this.tryAcquire()) return Promise.resolve(true);
-    return (isUrgent ? this.urgent : this.ordinary).wait(timeoutMs);
+    return (isUrgent ? this.urgent : this.ordinary).wait(timeoutMs, moreMs);
   }
 
   release(): void {

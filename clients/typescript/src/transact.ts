@@ -18,6 +18,8 @@ const LONGEST_PAUSE_MS = 50;
 const RUNS_PER_TICKET = 4;
 const RESERVING_AGE_MS = 100;
 const RESERVATION_MARGIN_MS = 250;
+/** The store may hold a commit with a claim for 5 seconds. A timeout meanwhile would leave its outcome unknown. */
+const LEAST_CLAIMING_TIMEOUT_MS = 10_000;
 const NEEDS_SNAPSHOT = ['condition_failed', 'limit_exceeded', 'body_too_large'];
 
 export class Runs {
@@ -96,7 +98,8 @@ export class Runs {
   }
 
   /** The header `KV-Transaction`. Only a run that would be repeated at once reserves its keys. */
-  private claim(): string {
+  private claim(): string | undefined {
+    if (this.transport.timeoutMs < LEAST_CLAIMING_TIMEOUT_MS) return undefined;
     const ageMs = Math.floor(performance.now() - this.beganAt);
     const runMs = Math.floor(performance.now() - this.startedAt);
     const reserves = this.spareRuns > 0 && ageMs >= RESERVING_AGE_MS;

@@ -31,8 +31,9 @@ export class Transaction {
   readonly locks = new Map<string, string>();
   /** @internal The error that has cost this run its snapshot. The function may have caught it. */
   voidedBy: FirnError | undefined;
+  /** @internal */
+  readonly source: Source;
   private readonly transport: Transport;
-  private readonly source: Source;
   private readonly reads = new Map<string, Entry | undefined>();
   private readonly ranges: Snapshot[] = [];
   private readonly writes = new Map<string, Put | undefined>();

@@ -72,7 +72,7 @@ export class Transport {
 
   /** Makes one short attempt of a request that may fail. */
   async hint(request: Request): Promise<void> {
-    const call = new Call(this, request, HINT_TIMEOUT_MS);
+    const call = new Call(this, request, HINT_TIMEOUT_MS, false);
     await call.run(() => call.send(request, { isRepeatable: false })).catch(() => undefined);
   }
 
@@ -127,6 +127,7 @@ class Call {
     private readonly transport: Transport,
     private readonly request: Request,
     timeoutMs: number,
+    private readonly isPatient = transport.session.isPatient && !transport.renewal,
   ) {
     const { session, renewal, silenceLimitMs } = transport;
     this.isUrgent = request.isUrgent ?? false;
@@ -159,6 +160,7 @@ class Call {
     try {
       await exchange.finish();
       session.budget.reward();
+      session.route.answeredAt = performance.now();
       return request.isRaw ? (exchange as T) : exchange.json<T>();
     } catch (error) {
       // They may lead to the same frozen node.
@@ -185,8 +187,13 @@ class Call {
     return this.hasSlot && this.attempts.timeLeftMs() > 0;
   }
 
-  private acquire(): Promise<boolean> {
-    return this.slots.acquire(this.attempts.timeLeftMs() * QUEUE_SHARE, this.isUrgent);
+  private async acquire(): Promise<boolean> {
+    const queuedAt = performance.now();
+    const excuseWait = () => this.isPatient && this.attempts.excuseWait(queuedAt);
+    const limitMs = () => this.attempts.timeLeftMs() * QUEUE_SHARE;
+    const hasSlot = await this.slots.acquire(limitMs(), this.isUrgent, () => (excuseWait() ? limitMs() : 0));
+    excuseWait();
+    return hasSlot;
   }
 
   private release(): void {

@@ -27,14 +27,14 @@ PYTHON_BURST = """
 import asyncio, sys
 from firn_client import AsyncClient, Batch
 async def main(addresses, calls, timeout):
-    async with AsyncClient(addresses, timeout=int(timeout)) as db:
+    async with AsyncClient(addresses, **({"timeout": int(timeout)} if timeout else {})) as db:
         await asyncio.gather(*(db.batch(Batch().increment(f"python/{n}")) for n in range(int(calls))))
 asyncio.run(main(*sys.argv[1:]))
 """
 NODE_BURST = """
 import { Batch, Client } from 'firn-client';
 const [addresses, length, timeout] = process.argv.slice(1);
-const db = new Client(addresses, { timeoutMs: timeout * 1000 });
+const db = new Client(addresses, timeout ? { timeoutMs: timeout * 1000 } : {});
 await Promise.all(Array.from({ length }, (_, n) => db.batch(new Batch().increment(`node/${n}`))));
 """
 BURSTS = {"python": [sys.executable, "-c", PYTHON_BURST], "node": ["node", "--input-type=module", "-e", NODE_BURST]}
@@ -110,7 +110,7 @@ def burst():
         victim = leader()
         addresses = ",".join(node.http for node in sorted(nodes, key=lambda node: node is not victim))
         started = time.monotonic()
-        program = spawn([*command, addresses, str(args.calls), str(args.timeout)], cwd=PROJECTS / language)
+        program = spawn([*command, addresses, str(args.calls), args.timeout], cwd=PROJECTS / language)
         if args.cgroup:
             (args.cgroup / "cgroup.procs").write_text(str(program.pid))
         most = done = 0
@@ -243,7 +243,7 @@ parser.add_argument("test", choices=["burst", "registry"])
 parser.add_argument("binary")
 parser.add_argument("--addresses", nargs="*", help="free ones, for the servers")
 parser.add_argument("--calls", type=int, default=10_000, help="burst: the number of increments")
-parser.add_argument("--timeout", type=int, default=30, help="burst: the clients' timeout in seconds")
+parser.add_argument("--timeout", default="", help="burst: the clients' timeout in seconds, if not their default")
 parser.add_argument("--cgroup", type=Path, help="burst: a cgroup for the clients, which limits their CPU")
 parser.add_argument("--haproxy", help="registry: also run behind this program, in the modes tcp and http")
 parser.add_argument("--long", action="store_true", help="registry: kill and freeze each node, for more than a TTL")

@@ -5,6 +5,7 @@ import { once } from 'node:events';
 import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { createRequire } from 'node:module';
+import { createConnection } from 'node:net';
 import { beforeEach, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
@@ -120,6 +121,42 @@ test('a write in doubt does not queue behind a burst', async () => {
   assert.ok(versions[1] < versions[0] && versions[0] < versions.at(-1), String(versions));
 });
 
+test('a queue that moves uses up only a chosen timeout', async (context) => {
+  const clock = stop(context, performance);
+  context.mock.timers.enable({ apis: ['setTimeout'] });
+  async function slowFetch() {
+    await new Promise(setImmediate);
+    // Too few steps of the attempt's timer pass for it to count as silent.
+    clock.ms += 7000;
+    context.mock.timers.tick(7000);
+    return new Response('{"count":1}');
+  }
+  async function run(settings) {
+    const client = new Client(DEAD, { ...settings, connections: 1, fetch: slowFetch });
+    return (await Promise.allSettled(times(60, () => client.count()))).filter(({ value }) => value).length;
+  }
+  const succeeded = await run({});
+  assert.ok(succeeded > 40 && succeeded < 50, String(succeeded));
+  assert.ok((await run({ timeoutMs: 30_000 })) < 6);
+});
+
+test('a global dispatcher with its own way to connect is used', async (context) => {
+  const names = [2, 1].map((version) => Symbol.for(`undici.globalDispatcher.${version}`));
+  const name = names.find((symbol) => globalThis[symbol]);
+  const original = globalThis[name];
+  const { mock } = context.mock.method(original, 'dispatch');
+  await db.count();
+  assert.equal(mock.callCount() === 0, 'getBuiltinModule' in process);
+  const client = new Client(DEAD);
+  const { hostname, port } = new URL(`http://${SERVER}`);
+  function connect(_, done) {
+    const socket = createConnection(port, hostname, () => done(null, socket));
+  }
+  context.after(() => (globalThis[name] = original));
+  globalThis[name] = new original.constructor({ connect });
+  assert.equal(await client.count(), 3);
+});
+
 test('logging a client or a watch shows no credentials', async () => {
   const watch = await new Client(SECURE, { token: READER_TOKEN }).watch();
   const text = inspect(watch, { depth: 12 });
@@ -232,6 +269,14 @@ test('a slow writer finishes beside another client', async () => {
   assert.equal((await db.get('a')).json(), added);
 });
 
+test('a commit with a short timeout is not held back', async (context) => {
+  for (const timeoutMs of [9000, 10_000]) {
+    const send = context.mock.fn(async () => new Response('{"versions":[1]}'));
+    await new Client(DEAD, { timeoutMs, fetch: send }).transact((tx) => tx.delete('a'));
+    assert.equal('kv-transaction' in send.mock.calls[0].arguments[1].headers, timeoutMs === 10_000);
+  }
+});
+
 test('a conflict names its key', async (context) => {
   const clock = stop(context, performance);
   async function write(tx) {
@@ -274,6 +319,17 @@ test('a holder gives up before the store, and for good', async (context) => {
   stop(context, Date).ms += 550_000;
   await lock.extend(ttlMs);
   assert.equal(lock.isHeld, false);
+});
+
+test('an older snapshot does not end a lock', async () => {
+  const last = await db.transact(async (tx) => {
+    const name = (await tx.get('a')).text() + (await tx.get('b')).text();
+    await interfere();
+    const lock = await db.lock(name, { ttlMs });
+    await lock.check(tx).catch(() => undefined);
+    return lock;
+  });
+  assert.ok(last.isHeld);
 });
 
 test('a renewal is no conflict, but a new holder is', async () => {

@@ -1,6 +1,7 @@
 """Tests of pools, probes, snapshots, renewals and mirrors. The setup is that of test_client.py."""
 
 import asyncio
+import gc
 import json
 import os
 import ssl
@@ -73,6 +74,36 @@ class Connections(Case):
             self.assertEqual(sum(threads.map(lambda _: db.count(), range(200))), 200)
         self.assertLessEqual(len(dict(server.calls)), 3)
         until(lambda: not server.open)
+
+    def test_a_queue_that_moves_uses_up_only_a_chosen_timeout(self):
+        async def run(**settings):
+            async def call():
+                await db.get("missing")
+                clock.return_value += 10
+
+            async with AsyncClient(SERVER, connections=1, **settings) as db:
+                return (await asyncio.gather(*(call() for _ in range(40)), return_exceptions=True)).count(None)
+
+        with patch("time.monotonic", return_value=0) as clock:
+            self.assertIn(asyncio.run(run()), range(30, 36))
+            self.assertLess(asyncio.run(run(timeout=30)), 6)
+
+    def test_a_dropped_watch_closes_its_connection(self):
+        server = self.mock(lambda _: b'HTTP/1.1 200 OK\r\n\r\n{"progress":1}\n')
+
+        def is_closed():
+            gc.collect()
+            return not server.open
+
+        async def run():
+            async with AsyncClient(server.address) as db:
+                await db.watch()
+                await asyncio.to_thread(until, is_closed)
+
+        with Client(server.address) as db:
+            db.watch()
+            until(is_closed)
+        asyncio.run(run())
 
     def test_a_watch_takes_no_slot(self):
         with Client(SERVER, connections=1) as db, db.watch() as watch:
@@ -258,6 +289,13 @@ class Transactions(Case):
                 added += 1
         self.assertEqual((slow.result(), self.db.get("a").json()), (None, added))
 
+    def test_a_commit_with_a_short_timeout_is_not_held_back(self):
+        for timeout in [9, 10]:
+            write = patch("firn_client._transport.Transport.write", return_value={"versions": [1]})
+            with Client(SERVER, timeout=timeout) as db, write as sent:
+                db.transact(lambda tx: tx.delete("a"))
+            self.assertEqual("KV-Transaction" in sent.call_args.args[0].headers, timeout == 10)
+
     def test_a_conflict_names_its_key(self):
         def write(tx):
             tx.put("c", tx.get("c").value + tx.get("b").value)
@@ -303,6 +341,25 @@ class Locks(Case):
                 self.assertFalse(lock.is_held)
             lock.extend(600)
             self.assertFalse(lock.is_held)
+
+    def test_an_older_snapshot_does_not_end_a_lock(self):
+        def read(tx):
+            name = tx.get("a").value + tx.get("b").value
+            self.interfere()
+            lock = self.db.lock(name, ttl=600)
+            with suppress(FirnError):
+                lock.check(tx)
+            return lock
+
+        self.assertTrue(self.db.transact(read).is_held)
+
+    def test_a_release_does_not_queue_behind_a_burst(self):
+        async def run():
+            async with AsyncClient(SERVER, connections=1) as db:
+                lock = await db.lock("lock", ttl=600)
+                return await asyncio.gather(*(db.get("lock") for _ in range(10)), lock.release())
+
+        self.assertIsNone(asyncio.run(run())[9])
 
     def test_a_renewal_is_no_conflict_but_a_new_holder_is(self):
         lock = self.db.lock("lock", ttl=600)

@@ -120,7 +120,9 @@ class AsyncLock:
             raise ValueError("the lock and the transaction are in different namespaces")
         entry = await transaction.get(self._key)
         if entry is None or entry.value != self._holder:
-            self._lease.end()
+            # A snapshot may be older than the lock.
+            if not transaction._at:
+                self._lease.end()
             raise FirnError("lock_lost", f"the lock {self._key!r} is no longer held")
         transaction._locks[entry.key] = self._holder
 
@@ -140,7 +142,6 @@ class AsyncLock:
 
     async def _extend(self, transport: Transport, new_ttl: float | None = None) -> None:
         async def rewrite(transaction: AsyncTransaction) -> None:
-            transaction._is_urgent = True
             await self.check(transaction)
             transaction.put(self._key, self._holder, ttl=ttl)
 

@@ -16,6 +16,8 @@ _RETRIED = _FAIL_OVER | _WAIT | _ONLY_ELSEWHERE
 
 # A client that has never had a reply takes its addresses for wrong after this time.
 _FIRST_CONTACT_LIMIT = 3.0
+# Without this limit, the queue of a program that always calls too fast would grow for ever.
+_LONGEST_EXCUSED_WAIT = 300.0
 _MOST_TOKENS = 60.0
 _TOKENS_PER_SECOND = 10.0
 _TOKENS_PER_SUCCESS = 0.1
@@ -50,6 +52,8 @@ class Route:
         self.current = 0
         self.has_had_reply = False
         self.keyless_until = 0.0
+        # When a call last got a result, or an error that is final.
+        self.answered_at = 0.0
 
 
 def pause_for(error: FirnError, failing_for: float) -> float:
@@ -71,6 +75,8 @@ class Attempts:
         self._route = route
         self._budget = budget
         self._deadline = time.monotonic() + timeout
+        self._latest_deadline = self._deadline + _LONGEST_EXCUSED_WAIT
+        self._excused_until = 0.0
         self._failing_since: float | None = None
         self._codes: dict[str, int] = {}
         self._rejected_certificates = 0
@@ -79,9 +85,20 @@ class Attempts:
     def time_left(self) -> float:
         return max(0.0, self._deadline - time.monotonic())
 
+    def excuse_wait(self, queued_at: float) -> bool:
+        """Gives back the time in the queue up to the last answer to another call. Returns whether there was any."""
+        answered_at = self._route.answered_at
+        excused = min(answered_at - max(queued_at, self._excused_until), self._latest_deadline - self._deadline)
+        if excused <= 0:
+            return False
+        self._deadline += excused
+        self._excused_until = answered_at
+        return True
+
     def plan_retry(self, error: FirnError, duration: float = 0.0) -> float | None:
         """Takes the error and the duration of an attempt. Returns the pause before the next, or `None` to give up."""
         if error.code not in _RETRIED:
+            self._route.answered_at = time.monotonic()
             return None
         if self._failing_since is None:
             self._failing_since = time.monotonic()

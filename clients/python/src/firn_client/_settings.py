@@ -15,7 +15,8 @@ _PORTS = {"http": 80, "https": 443}
 class Settings(TypedDict, total=False):
     """`timeout` is in seconds, for each call with its retries. `tls` has the CAs and the certificate for https://.
 
-    `connections` is the number of calls that run at once. Further ones wait.
+    `connections` is the number of calls that run at once. Further ones wait, which counts against a `timeout` that is
+    set. The default of 30 seconds stands still, for up to 5 minutes, while earlier calls get answers.
     """
 
     timeout: float

@@ -2,6 +2,7 @@
 
 import threading
 from collections import OrderedDict
+from collections.abc import Callable
 
 from ._io import Io, Signal
 
@@ -21,7 +22,8 @@ class Slots:
         # The garbage collector can close a range, and so make a call, at any point.
         self._mutex = threading.RLock()
 
-    async def acquire(self, timeout: float, is_urgent: bool = False) -> bool:
+    async def acquire(self, timeout: float, is_urgent: bool = False, more_time: Callable[[], float] = lambda: 0) -> bool:
+        """After the timeout, the caller keeps its place for as long as `more_time` grants any."""
         queue = self._urgent if is_urgent else self._ordinary
         with self._mutex:
             if self._free:
@@ -32,6 +34,8 @@ class Slots:
         has_slot = False
         try:
             has_slot = await turn.wait(timeout)
+            while not has_slot and (timeout := more_time()):
+                has_slot = await turn.wait(timeout)
             return has_slot
         finally:
             with self._mutex:

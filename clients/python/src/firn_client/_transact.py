@@ -27,6 +27,8 @@ _ID_BYTES = 8
 _RUNS_PER_TICKET = 4
 _RESERVING_AGE_MS = 100
 _RESERVATION_MARGIN_MS = 250
+# The store may hold a commit with a claim for 5 seconds. A timeout meanwhile would leave its outcome unknown.
+_LEAST_CLAIMING_TIMEOUT_SECONDS = 10.0
 _NEEDS_SNAPSHOT = {"condition_failed", "limit_exceeded", "body_too_large"}
 
 
@@ -50,7 +52,7 @@ class Runs(Generic[T]):
 
     async def finish(self, takes_turns: bool = True) -> T:
         try:
-            while not await self._settle(await self._run(), takes_turns):
+            while not await self._settle(await self._run(takes_turns), takes_turns):
                 pass
         finally:
             self._replace_ticket(None)
@@ -58,8 +60,8 @@ class Runs(Generic[T]):
             raise self._failure
         return self._result
 
-    async def _run(self) -> AsyncTransaction:
-        run = AsyncTransaction(self._transport, self._path, self._snapshot, is_urgent=self._count > 0)
+    async def _run(self, takes_turns: bool) -> AsyncTransaction:
+        run = AsyncTransaction(self._transport, self._path, self._snapshot, is_urgent=self._count > 0 or not takes_turns)
         self._count += 1
         self._started_at = time.monotonic()
         self._failure = None
@@ -111,6 +113,8 @@ class Runs(Generic[T]):
 
     def _claim(self) -> str:
         """The header `KV-Transaction`. Only a run that would be repeated at once reserves its keys."""
+        if self._transport.timeout < _LEAST_CLAIMING_TIMEOUT_SECONDS:
+            return ""
         now = time.monotonic()
         age_ms = int((now - self._began_at) * 1000)
         reserve_ms = 0

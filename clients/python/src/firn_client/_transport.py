@@ -66,6 +66,8 @@ class Transport:
         self.headers = authorization(settings)
         self.silence_limit = max(_SHORTEST_SILENCE_LIMIT, min(self.timeout / 3, _LONGEST_SILENCE_LIMIT))
         self.is_for_renewal = False
+        # A timeout that the caller has chosen includes all waiting.
+        self.is_patient = "timeout" not in settings
 
     def for_renewal(self, ttl: float, timeout: float) -> Self:
         """A transport that waits for no other call, and leaves a silent node before a lock expires."""
@@ -73,11 +75,12 @@ class Transport:
         transport.timeout = timeout
         transport.silence_limit = max(_SHORTEST_SILENCE_LIMIT, min(ttl / 6, self.silence_limit))
         transport.is_for_renewal = True
+        transport.is_patient = False
         return transport
 
     async def read(self, request: Request, most_attempts: float = math.inf) -> Any:
         """Sends a request that is safe to repeat."""
-        async with _Call(self, request, self.timeout) as call:
+        async with _Call(self, request, self.timeout, self.is_patient) as call:
             while True:
                 try:
                     return await call.send(request, is_repeatable=True)
@@ -89,7 +92,7 @@ class Transport:
     async def hint(self, request: Request) -> None:
         """Makes one short attempt of a request that may fail."""
         with suppress(FirnError):
-            async with _Call(self, request, _HINT_TIMEOUT) as call:
+            async with _Call(self, request, _HINT_TIMEOUT, is_patient=False) as call:
                 await call.send(request, is_repeatable=False)
 
     async def write(self, request: Request, own_key: str | None = None) -> Any:
@@ -97,7 +100,7 @@ class Transport:
         key = os.urandom(_RANDOM_KEY_BYTES).hex() if own_key is None else _encode_key(own_key)
         separator = "&" if "?" in request.target else "?"
         keyed = replace(request, target=f"{request.target}{separator}idempotency_key={key}")
-        async with _Call(self, request, self.timeout) as call:
+        async with _Call(self, request, self.timeout, self.is_patient) as call:
             had_key = has_key = own_key is not None or time.monotonic() >= self.route.keyless_until
             in_doubt = False
             while True:
@@ -127,8 +130,10 @@ class Transport:
 class _Call:
     """Holds a slot through its attempts, so that a busy store gets fewer requests."""
 
-    def __init__(self, transport: Transport, request: Request, timeout: float) -> None:
+    def __init__(self, transport: Transport, request: Request, timeout: float, is_patient: bool) -> None:
         self.is_urgent = request.is_urgent
+        self._is_patient = is_patient
+        self._queued_at = 0.0
         self._transport = transport
         self._request = request
         self._session = transport.sessions.current()
@@ -170,6 +175,7 @@ class _Call:
             self._transport.route.has_had_reply = True
             await connection.finish(silence)
             self._transport.budget.reward()
+            self._transport.route.answered_at = time.monotonic()
             return response if request.is_raw else connection.parse(response.take_body())
         except FirnError as error:
             if has_timed_out(error):
@@ -197,8 +203,16 @@ class _Call:
 
     async def _acquire(self) -> bool:
         timeout = self._attempts.time_left() * _QUEUE_SHARE
-        self._has_slot = await self._slots.acquire(timeout, self.is_urgent)
+        self._queued_at = time.monotonic()
+        self._has_slot = await self._slots.acquire(timeout, self.is_urgent, self._excuse_wait)
+        self._excuse_wait()
         return self._has_slot
+
+    def _excuse_wait(self) -> float:
+        """Returns how much longer the call may wait, if the queue has moved."""
+        if self._is_patient and self._attempts.excuse_wait(self._queued_at):
+            return self._attempts.time_left() * _QUEUE_SHARE
+        return 0.0
 
     def _release(self) -> None:
         if self._has_slot:

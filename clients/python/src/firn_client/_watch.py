@@ -69,6 +69,8 @@ class AsyncWatch:
     def __init__(
         self, transport: Transport, path: str, options: dict[str, object], token: str | None, wants_time: bool = False
     ) -> None:
+        self._connection: Connection | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
         self.token = token or ""
         self.unreachable_shards: list[int] = []
         self._transport = transport
@@ -76,10 +78,16 @@ class AsyncWatch:
         self._address = transport.route.current
         self._headers = {"Prefer": "time"} if wants_time else {}
         self._has_time = False
-        self._connection: Connection | None = None
         self._buffer = bytearray()
         self._is_closed = False
         self._reading: asyncio.Task[dict[str, Any]] | None = None
+
+    def __del__(self) -> None:
+        """The pool would keep the connection of a watch that was not closed. This may run in any thread."""
+        if self._loop is None:
+            self._disconnect()
+        elif self._connection and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._pool.discard, self._connection)
 
     def __aiter__(self) -> Self:
         return self
@@ -162,6 +170,7 @@ class AsyncWatch:
         self._pool = self._transport.sessions.current().pools[self._address]
         connection = await self._pool.connect(_SILENCE_LIMIT_SECONDS)
         self._connection = connection
+        self._loop = self._transport.io.loop()
         self._buffer.clear()
         if self._is_closed:
             raise FirnError("no_response", "the watch was closed")
