@@ -95,7 +95,7 @@ Long test runs:
                   network partitions and the full disk instead (needs root)
   shards [--seconds S] [--seed S]
                   Transfer between accounts in two shards while ranges move and nodes are killed and
-                  cut off, then restore the run to 20 points in time (needs root)
+                  cut off, then restore the run to up to 20 points in time (needs root)
   redis [--commands N] [--seed S] [--scale N]
                   Compare replies with those of Redis, and migrate from and to it (needs
                   redis-server; REDIS_SERVER names another binary for the migration tests)

@@ -255,11 +255,17 @@ fn transfers_and_a_restore_keep_the_total_while_ranges_move_and_a_node_is_killed
 mod privileged {
     use super::*;
 
+    /// Each restore must have more transfers than the one before, and a fault can stop them all for seconds.
+    const SECONDS_BETWEEN_RESTORES: u64 = 12;
+    const MAX_RESTORES: u64 = 20;
+
     #[test]
     #[ignore = "needs root: cargo xtask shards"]
     fn transfers_and_restores_keep_the_total_under_all_faults() {
         let duration = Duration::from_secs(setting("FIRN_SHARDS_SECONDS").unwrap_or(60));
-        run(Store::start(Some(TestNetwork::new(6)), "3m"), duration, 20);
+        let restores = (duration.as_secs() / SECONDS_BETWEEN_RESTORES).clamp(1, MAX_RESTORES);
+        let store = Store::start(Some(TestNetwork::new(6)), "3m");
+        run(store, duration, restores as u32);
     }
 }
 
