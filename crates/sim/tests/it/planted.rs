@@ -8,6 +8,7 @@ use firn_sim::runtime::{run_plan, run_shard_plan};
 use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::{Fault, Plan};
 
+use crate::replication::validation::commits_after_a_forgotten_delete;
 use crate::shards::scenarios::scan_after_a_change_of_leader;
 
 /// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `max` seeds do not.
@@ -78,15 +79,22 @@ fn s42_planted_executor_bugs_are_found() {
 
 #[test]
 fn s42_planted_validation_bugs_are_found() {
-    use Fault::*;
     assert_found(&[
         (Bug::RangeLeftOut, &[], 40),
         (Bug::MissedRangeDelete, &[], 100),
         (Bug::IgnoredExpiry, &[], 40),
         (Bug::MissedProposal, &[], 40),
         (Bug::DroppedTombstone, &[], 100),
-        (Bug::HorizonLostInRestart, &[Blackout, LeaderBlink], 300),
     ]);
+}
+
+/// Random clients rarely have a delete, a compaction and a restart within one transaction.
+#[test]
+fn s42_a_lost_horizon_is_found() {
+    plant(Some(Bug::HorizonLostInRestart));
+    let is_found = commits_after_a_forgotten_delete();
+    plant(None);
+    assert!(is_found);
 }
 
 #[test]

@@ -9,3 +9,4 @@ mod format_versions;
 mod log;
 mod round_trips;
 mod stalled_state;
+pub(crate) mod validation;
