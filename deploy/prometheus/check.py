@@ -92,7 +92,7 @@ def check(firn, scratch, flags):
                 if not query(expression) and not is_quiet:
                     problems.append(f"{panel['title']}: shows nothing: {expression}")
         with open(os.path.join(HERE, "alerts.yml")) as text:
-            rules = re.findall(r"alert: (\w+)\n\s+expr: (?:>-\n)?((?:.|\n)*?)\n\s+(?:for|labels):", text.read())
+            rules = re.findall(r"alert: (\w+)\n\s+expr: (?:[>|]-?\n)?((?:.|\n)*?)\n\s+(?:for|labels):", text.read())
         for name, expression in rules:
             # How full the disk is depends on the machine.
             if query(" ".join(expression.split())) not in ([], [None]) and name != "FirnDiskFilling":
