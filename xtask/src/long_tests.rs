@@ -167,7 +167,7 @@ impl LongTest {
         run_tests(self.name, &mut self.command(args)?)
     }
 
-    fn command(&self, args: &[&str]) -> Result<Command> {
+    pub(crate) fn command(&self, args: &[&str]) -> Result<Command> {
         let (release, args) = take_flag(args, "--release");
         let mut command = long_command(&format!("test {}", self.binaries));
         if release {

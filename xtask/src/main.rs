@@ -98,7 +98,7 @@ Long test runs:
                   cut off, then restore the run to up to 20 points in time (needs root)
   redis [--commands N] [--seed S] [--scale N]
                   Compare replies with those of Redis, and migrate from and to it (needs
-                  redis-server; REDIS_SERVER names another binary for the migration tests)
+                  micromamba for Redis 7.4, or the path of a redis-server in REDIS_SERVER)
   redis --shards [--commands N] [--seed S]
                   Compare the replies of two shards with those of Redis, while ranges move
   sim [FLAGS]     Run the cluster simulator; `sim --help` lists its flags. --debug takes the build

@@ -6,18 +6,30 @@ use std::{env, fs};
 
 use firn_testkit::range_mover::RangeMover;
 
-use crate::{Result, file_error, long_tests, run, take_flag, tools};
+use crate::{Result, file_error, long_tests, run, take_flag, tools, variable};
 
-/// The release whose suites `tests/redis/run.sh` runs.
-const REDIS_OF_SUITES: &str = "redis-server=7.4";
+/// The release that FirnDB reports. Others differ: in 7.0, an `XREADGROUP` that finds nothing creates no consumer.
+const REPORTED_REDIS: &str = "redis-server=7.4";
 /// The jobs of each queue with `programs --short`.
 const FEW_JOBS: &str = "200";
 
 /// `cargo xtask redis`.
 pub(crate) fn differential(args: &[&str]) -> Result {
-    match take_flag(args, "--shards") {
-        (true, args) => long_tests::SHARDED_REDIS.run(&args),
-        (false, args) => long_tests::REDIS.run(&args),
+    let mut tests = match take_flag(args, "--shards") {
+        (true, args) => long_tests::SHARDED_REDIS.command(&args)?,
+        (false, args) => long_tests::REDIS.command(&args)?,
+    };
+    let mut dirs = Vec::from_iter(reference()?.parent().map(Path::to_owned));
+    dirs.extend(tools::path_dirs());
+    let path = env::join_paths(dirs).map_err(|error| format!("PATH: {error}"))?;
+    long_tests::run_tests("redis", tests.env("PATH", path))
+}
+
+/// The `redis-server` to compare with.
+fn reference() -> Result<PathBuf> {
+    match variable("REDIS_SERVER") {
+        Some(path) => Ok(path.into()),
+        None => tools::program_of_conda_forge("redis-server", REPORTED_REDIS),
     }
 }
 
@@ -27,11 +39,8 @@ pub(crate) fn suites(args: &[&str]) -> Result {
     let (is_short, args) = take_flag(&args, "--short");
     let mut script = script("tests/redis/run.sh", is_sharded)?;
     script.args(is_short.then_some("--short"));
-    if !is_short && !is_sharded && env::var_os("REDIS_SERVER").is_none() {
-        script.env(
-            "REDIS_SERVER",
-            tools::program_of_conda_forge("redis-server", REDIS_OF_SUITES)?,
-        );
+    if !is_short && !is_sharded {
+        script.env("REDIS_SERVER", reference()?);
     }
     for arg in args {
         if arg.starts_with("unit/") {

@@ -184,7 +184,7 @@ pub(crate) fn is_on_path(program: &str) -> bool {
     is_in(&path_dirs(), program)
 }
 
-fn path_dirs() -> Vec<PathBuf> {
+pub(crate) fn path_dirs() -> Vec<PathBuf> {
     env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect()
 }
 

@@ -87,8 +87,8 @@ pub(super) const CHECKS: &[Check] = &[
         .sizes("--seconds 2", "")
         .needs(&[Root, Namespace]),
     servers("shards", "xtask shards --binary FIRN").sizes("--seconds 60", "").needs(&[Root, Namespace]),
-    servers("redis", "xtask redis --binary FIRN").sizes("--commands 20000 --skip migration::", "").needs(&[REDIS]),
-    servers("redis-shards", "xtask redis --shards --binary FIRN").sizes("--commands 20000", "").needs(&[REDIS]),
+    servers("redis", "xtask redis --binary FIRN").sizes("--commands 20000 --skip migration::", "").needs(&[CONDA]),
+    servers("redis-shards", "xtask redis --shards --binary FIRN").sizes("--commands 20000", "").needs(&[CONDA]),
     servers("mistakes", "xtask mistakes --binary FIRN").sizes("--seeds 0..1", ""),
     servers("s3", "tests/backup/s3.sh xtask object-store").needs(&[Namespace, PYTHON]),
     servers("backup-chaos", "tests/backup/s3.sh python3 tests/backup/chaos.py --firn FIRN")
