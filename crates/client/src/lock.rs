@@ -104,7 +104,9 @@ impl Client {
             // Poll by reading, since the server stores the result of each failed write.
             if self.get(&key).await?.is_none() {
                 let lease = Lease::starting_now(ttl);
-                match self.put_with(&key, holder.clone(), &options).await {
+                // The lease is running, so the put must not wait behind a burst.
+                let client = self.following_up();
+                match client.put_with(&key, holder.clone(), &options).await {
                     Ok(written) => {
                         let holder = Holder::new(self, key, holder, lease);
                         // A retry gets the first attempt's result, even if that lock has expired since.
@@ -218,7 +220,7 @@ impl Lock {
 
 impl Holder {
     fn new(client: &Client, key: Vec<u8>, id: String, lease: Lease) -> Self {
-        let mut client = client.clone();
+        let mut client = client.following_up();
         client.queue = None;
         Self {
             client,

@@ -183,6 +183,11 @@ impl<'a> Attempts<'a> {
         self.call.idempotent || has_fresh_key || self.may_apply_twice()
     }
 
+    /// A lock's renewal is of no use late, so it neither waits for the retry budget nor grows more patient.
+    fn is_urgent(&self) -> bool {
+        self.transport.settings.priority == Priority::Urgent
+    }
+
     fn may_apply_twice(&self) -> bool {
         self.call.unconditional_write && self.transport.settings.repeat_writes
     }
@@ -271,7 +276,10 @@ impl<'a> Attempts<'a> {
             self.in_doubt = Some(failed.error.clone());
         }
         let mut wait = self.choose_next_attempt(&failed);
-        if adds_load && let Some(least) = wait {
+        if adds_load
+            && !self.is_urgent()
+            && let Some(least) = wait
+        {
             let for_token =
                 locked(&self.transport.shared.budget).take(Instant::now(), self.time_left());
             wait = for_token.map(|for_token| for_token.max(least));
@@ -338,7 +346,7 @@ impl<'a> Attempts<'a> {
         if !round.is_store_recovering && (remedy == Remedy::OtherAddress || is_overdue) {
             return None;
         }
-        if round.has_timed_out {
+        if round.has_timed_out && !self.is_urgent() {
             self.silence_limit = self.silence_limit.saturating_mul(2);
         }
         let mut pause = pause_after_refusal(failing_for, code, failed.retry_after);

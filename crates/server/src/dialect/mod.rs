@@ -154,6 +154,9 @@ struct Call<'a> {
     op: &'static str,
 }
 
+/// The setting that limits a body which is stored as it is.
+const RAW_VALUE_LIMIT: &str = "dialects.value_bytes";
+
 impl<'a> Call<'a> {
     fn is_v1(&self) -> bool {
         self.path() == "/v1" || self.path().starts_with("/v1/")
@@ -176,6 +179,7 @@ impl<'a> Call<'a> {
         let frontend = self.frontend;
         let max_bytes = frontend.service.store().limits().body_bytes;
         let code = Code::BodyTooLarge;
+        let is_parsed = name != RAW_VALUE_LIMIT;
         let (name, limit) = if max_bytes < limit {
             ("limits.body_bytes", max_bytes)
         } else {
@@ -192,8 +196,7 @@ impl<'a> Call<'a> {
                 limit,
             )
             .await?;
-            // A raw value has a limit of its own, and is not parsed.
-            if code == Code::BodyTooLarge {
+            if is_parsed {
                 body.for_items = items::reserve_for_json(&frontend.service, &body.bytes).await?;
             }
             self.received = Some(body);

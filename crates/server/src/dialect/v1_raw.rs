@@ -114,7 +114,7 @@ async fn handle_key(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
                 return plain::bad_request(Code::KeyTooLarge, "key too large");
             }
             let value = match call
-                .body("dialects.value_bytes", dialect_limits.value_bytes)
+                .body(super::RAW_VALUE_LIMIT, dialect_limits.value_bytes)
                 .await
             {
                 Ok(value) => value,
