@@ -962,3 +962,25 @@ async fn a_stored_page_keeps_its_media_type_and_cannot_run() {
     }
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn items_are_limited_in_json_but_not_in_a_raw_value() {
+    let listen = |name: &str| Listener {
+        api: ListenerApi::parse(name).unwrap(),
+        address: "127.0.0.1:0".into(),
+    };
+    let server = Running::start_with(|config| {
+        config.dialects.value_bytes = 1 << 20;
+        config.limits.value_bytes = 1 << 20;
+        config.limits.body_bytes = 1 << 20;
+        config.limits.inflight_bytes = 4 << 20;
+        config.dialect = vec![listen("put-read"), listen("v1-raw")];
+    })
+    .await;
+    let lists = "[".repeat(500_000);
+    let parsed = send_to(server.dialects[0], "POST", "/batchput", &lists).await;
+    assert!(parsed.text().contains("items"), "{}", parsed.text());
+    let raw = send_to(server.dialects[1], "PUT", "/v1/k", &lists).await;
+    assert_eq!(raw.status, 201);
+    server.stop().await;
+}
