@@ -483,6 +483,9 @@ fn same(words: &[String], ours: &Reply, theirs: &Reply) -> bool {
 async fn compare(seed: u64, commands: usize, version: u8, redis: &Redis, server: &Running) {
     let mut ours = Resp::connect(server.resp.unwrap()).await;
     let mut theirs = Resp::connect(redis.address).await;
+    // Redis 7.4 leaves the reply to a failed login out of that of `EXEC`, which then never ends.
+    let info = theirs.line("INFO server").await.text();
+    let loses_failed_logins = info.contains("redis_version:7.4.");
     for side in [&mut ours, &mut theirs] {
         assert_eq!(side.line("FLUSHALL").await, ok());
         if version == 3 {
@@ -496,6 +499,9 @@ async fn compare(seed: u64, commands: usize, version: u8, redis: &Redis, server:
     for number in 0..commands {
         let words = choice.command();
         let texts: Vec<&str> = words.iter().map(String::as_str).collect();
+        if loses_failed_logins && queued.is_some() && texts.contains(&"AUTH") {
+            continue;
+        }
         let (a, b) = (ours.run(&texts).await, theirs.run(&texts).await);
         let describe =
             || format!("seed {seed}, command {number}: {words:?}: ours {a:?}, theirs {b:?}");
