@@ -30,8 +30,8 @@ pub(crate) fn write_failure(error: &Error, out: &mut ReplyBuffer) {
     out.error(&format!("{} {}", error.code.resp_prefix(), error.detail));
 }
 
-/// Removes what [`ReplyBuffer::write_tagged_error`] has added to the error reply that begins at `from` and ends the buffer.
-/// Returns the code, if there was a tag and this release knows it.
+/// Removes what [`ReplyBuffer::write_tagged_error`] has added to the error reply that begins at `from` and ends the
+/// buffer. Returns the code, if there was a tag and this release knows it.
 #[cold]
 pub fn strip_fault_tag(out: &mut ReplyBuffer, from: usize) -> Option<Code> {
     let reply = std::str::from_utf8(&out.bytes[from..]).ok()?;

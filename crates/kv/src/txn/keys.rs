@@ -74,7 +74,7 @@ impl Transaction {
         Ok(part.map(KeyPart::from))
     }
 
-    /// Like [`Transaction::view`], but may leave out the bytes of a string. For its existence, type, expiry and version.
+    /// Like [`Transaction::view`], but may omit the bytes of a string. For its existence, type, expiry and version.
     pub fn view_metadata(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, CommandError> {
         Ok(self.view_part(key, &|_| 0..0)?.map(|part| part.entry))
     }

@@ -6,7 +6,7 @@
 //!
 //! | Source | Finds | Pace |
 //! |---|---|---|
-//! | stored queues, ordered by deadline | what has expired | no rest; then it [brakes](firn_kv::state::backlog) writers |
+//! | stored queues, by deadline | what has expired | no rest; then it [brakes](firn_kv::state::backlog) writers |
 //! | the changefeed | what was overwritten, deleted or moved | 5 % of a CPU, and more as it finds garbage |
 //! | the audit, a cursor over all rows | what the others have missed | the same, and only as far as writes pay for it |
 //!

@@ -452,7 +452,7 @@ impl EntryStream {
                         self.state = State::Rendering(job);
                         return Poll::Pending;
                     };
-                    // The scan is lost in a shutdown, or after a long overload. The stream ends without its trailer line.
+                    // A shutdown or a long overload loses the scan. The stream ends without its trailer line.
                     let Ok((mut scan, outcome)) = finished else {
                         return Poll::Ready(Bytes::new());
                     };
