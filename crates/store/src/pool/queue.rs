@@ -167,7 +167,10 @@ impl Queue {
     fn start(self: &Arc<Self>, state: Arc<JobState>, job: Job) {
         state.has_begun.store(true, Ordering::Relaxed);
         let queue = Arc::clone(self);
+        let runtime = Handle::try_current();
         let run = move || {
+            // A job may block on a future, also if its thread does not belong to the runtime.
+            let _entered = runtime.as_ref().map(Handle::enter);
             let running = Running {
                 has_place: Cell::new(state.kind != WorkKind::Small),
                 paused: Cell::default(),
