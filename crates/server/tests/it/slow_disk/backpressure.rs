@@ -40,6 +40,11 @@ async fn throttled_writers_of_all_protocols_are_admitted_in_order() {
             assert_eq!(filler.run(&["SET", "0", &value]).await, ok());
         }
     });
+    // The stopped disk counts as one stall too, which must not be taken for a writer below.
+    eventually("the server has noticed the stopped disk", async || {
+        !slow.server.service.store().backend.stalled_for().is_zero()
+    })
+    .await;
     let mut last = stalls();
     eventually("a writer is stuck", async || {
         let now = stalls();
