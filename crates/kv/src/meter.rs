@@ -1,7 +1,7 @@
 //! Accounts for the work and the memory of commands.
 //!
 //! **Work** is counted, not timed: reading a clock costs more than a small command's accounting, and on a busy machine
-//! even short commands would exceed a time limit. A command on an event loop that has used up [`EVENT_LOOP_WORK`] is
+//! even short commands would exceed a time limit. A command on an event loop that has used up `EVENT_LOOP_WORK` is
 //! rolled back and runs again on the blocking pool. Consecutive commands share that limit, but the first
 //! `FREE_WORK_PER_COMMAND` of each does not count against later ones.
 //!

@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! 1. **It only delays,** and only commits that name their transaction. Conditions alone keep the data right. So
-//!    nothing is stored, and a node may miss a [`ReserveCall`], or not know it.
+//!    nothing is stored, and a node may miss a `ReserveCall`, or not know it.
 //! 2. **Time and memory are bounded,** whatever clients claim.
 
 use std::collections::BTreeMap;

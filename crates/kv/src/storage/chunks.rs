@@ -1,6 +1,6 @@
 //! Writes the subkeys of a large new collection in chunks, ahead of the transaction that stores its metadata.
 //!
-//! 1. The marker and the first [`MAX_TRANSACTION_BYTES`] of subkeys go to the transaction, as for any collection.
+//! 1. The marker and the first `MAX_TRANSACTION_BYTES` of subkeys go to the transaction, as for any collection.
 //! 2. The first chunk stores an *unfinished marker*. Each later chunk is conditional on the marker's existence.
 //! 3. The transaction is conditional on it too. It replaces the marker and writes the metadata, in one batch.
 //!

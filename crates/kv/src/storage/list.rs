@@ -1,14 +1,14 @@
 //! Storage of lists.
 //!
 //! A small list is an inline table with empty keys. A large list has a subkey for each element
-//! ([`position`](super::position)), and its `meta` is
+//! (`position`), and its `meta` is
 //!
 //! ```text
 //! first u64 | end u64 | uneven u8 [ | verified u8, if uneven ]
 //! ```
 //!
 //! All elements have positions in `first..end`. Until a list becomes *uneven*, each of these positions has exactly one
-//! element, so an index lookup needs no scan. An uneven list has a [rank index](super::ranked) instead.
+//! element, so an index lookup needs no scan. An uneven list has a rank index instead.
 //!
 //! **Repair.** Earlier releases could leave an uneven list with wrong bounds or a wrong count. They ignore the byte
 //! `verified` and drop it when they change a list. So an uneven list without that byte is counted whenever it is

@@ -320,7 +320,7 @@ impl Collection {
         found.map(|found| found.with_pages(txn)).transpose()
     }
 
-    /// Like [`Collection::fetch`], but the elements need [`Collection::with_pages`].
+    /// Like `Collection::fetch`, but the elements need [`Collection::with_pages`].
     #[inline]
     pub fn fetch_without_pages(
         txn: &mut Transaction,

@@ -9,11 +9,11 @@
 //! score := 8 bytes that sort in numeric order
 //! ```
 //!
-//! The score subkeys have a [rank index](super::ranked).
+//! The score subkeys have a rank index.
 //!
 //! `meta` is a lower bound for the first score subkey, so that scans skip the tombstones of popped or trimmed members.
 //! The index has the corresponding upper bound.
-//! Members that differ only after their first 1 KiB are [sorted when they are read](super::long_members).
+//! Members that differ only after their first 1 KiB are sorted when they are read.
 
 use std::ops::Bound;
 

@@ -9,7 +9,7 @@
 //!
 //! **A command that fails** leaves no writes, events or reply bytes: [`Context::run`] rolls back to a savepoint.
 //!
-//! **On an event loop no command waits for the disk.** It is rolled back in the same way, with [`Wait::Disk`].
+//! **On an event loop no command waits for the disk.** It is rolled back in the same way, with `Wait::Disk`.
 
 mod attempt;
 mod connection;

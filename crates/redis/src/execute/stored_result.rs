@@ -103,7 +103,7 @@ impl CommandRequest {
     /// result.
     ///
     /// # Errors
-    /// As [`Redis::require_room`].
+    /// As [`Kv::require_room`](firn_kv::state::Kv::require_room).
     pub fn require_room(&self, redis: &Redis) -> Result<()> {
         if let Some(batch) = self.batch() {
             return batch.require_room(&redis.kv);

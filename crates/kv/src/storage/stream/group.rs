@@ -1,7 +1,7 @@
 //! Storage of consumer groups: the group, its consumers and its pending entries.
 //!
-//! A group of an external stream has [`Counters`], so that its statistics need no scan of the pending entries. A group
-//! that was stored without them gains them step by step: each write counts [`COUNT_STEP`] more pending entries, in the
+//! A group of an external stream has `Counters`, so that its statistics need no scan of the pending entries. A group
+//! that was stored without them gains them step by step: each write counts `COUNT_STEP` more pending entries, in the
 //! order of their IDs, and reads scan only the rest.
 
 use std::collections::BTreeMap;
