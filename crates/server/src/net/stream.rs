@@ -41,6 +41,14 @@ impl Stream {
         }
     }
 
+    /// Whether the TLS handshake has chosen HTTP/2.
+    pub(crate) fn has_negotiated_http2(&self) -> bool {
+        match self {
+            Self::Plain(_) => false,
+            Self::Tls(stream) => stream.get_ref().1.alpn_protocol() == Some(b"h2"),
+        }
+    }
+
     /// Returns the first DNS name in the client certificate, if the client sent one.
     pub fn certificate_name(&self) -> Option<Arc<str>> {
         match self {

@@ -353,13 +353,15 @@ impl TimeoutStream {
     /// # Errors
     /// A socket error or a timeout.
     pub async fn protocol(&mut self) -> io::Result<Protocol> {
+        // A decrypted record would take memory while the connection waits for its turn.
+        if self.stream.has_negotiated_http2() && self.stream.is_long_record_next() {
+            return Ok(self.begin_http2());
+        }
         let mut seen = Vec::with_capacity(PREFACE.len());
         let mut protocol = Protocol::Http1;
         while PREFACE.starts_with(&seen) {
             if seen.len() == PREFACE.len() {
-                protocol = Protocol::Http2;
-                self.multiplexed = true;
-                self.reading = None;
+                protocol = self.begin_http2();
                 break;
             }
             let mut next = [0; PREFACE.len()];
@@ -373,6 +375,12 @@ impl TimeoutStream {
         seen.append(&mut self.first);
         self.first = seen;
         Ok(protocol)
+    }
+
+    fn begin_http2(&mut self) -> Protocol {
+        self.multiplexed = true;
+        self.reading = None;
+        Protocol::Http2
     }
 
     /// Waits for the first bytes of a request, or for the end of the input. The next read returns them again.

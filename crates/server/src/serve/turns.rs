@@ -138,7 +138,7 @@ async fn until_idle(activity: &Activity, mut turn: Option<OwnedSemaphorePermit>)
 /// The right of an HTTP/2 connection to read its input.
 pub(super) enum Http2Turn {
     Idle,
-    /// It needs no turn, because it is resident, beyond the limit or closing.
+    /// It needs no turn, because it is resident or beyond the limit.
     Exempt {
         _place: Option<OwnedSemaphorePermit>,
     },
@@ -146,6 +146,8 @@ pub(super) enum Http2Turn {
     Busy {
         turn: Option<OwnedSemaphorePermit>,
         timer: Pin<Box<Sleep>>,
+        /// It keeps its turn meanwhile: it still has its buffers, and further requests may be on their way.
+        is_closing: bool,
     },
 }
 
@@ -164,14 +166,17 @@ impl Http2Turn {
             if let Poll::Ready(result) = connection.as_mut().poll(cx) {
                 return Poll::Ready(Some(result));
             }
-            let Self::Busy { turn, .. } = self else {
+            let Self::Busy {
+                turn, is_closing, ..
+            } = self
+            else {
                 return Poll::Pending;
             };
             if activity.is_watching() {
                 *turn = None;
-            } else if activity.idle_counter().is_some() {
+            } else if !*is_closing && activity.idle_counter().is_some() {
                 if activity.ended_requests() > 0 {
-                    *self = Self::Exempt { _place: None };
+                    *is_closing = true;
                     return Poll::Ready(None);
                 }
                 *self = Self::Idle;
@@ -193,8 +198,9 @@ impl Http2Turn {
                 Self::Waiting(turn) => Self::Busy {
                     turn: ready!(turn.as_mut().poll(cx)),
                     timer: Box::pin(sleep(MAX_HTTP2_TURN)),
+                    is_closing: false,
                 },
-                Self::Busy { turn, timer } => {
+                Self::Busy { turn, timer, .. } => {
                     if timer.as_mut().poll(cx).is_ready() {
                         *turn = None;
                     }
@@ -203,5 +209,35 @@ impl Http2Turn {
                 Self::Exempt { .. } => return Poll::Ready(()),
             };
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::net::Ipv4Addr;
+
+    use firn_api::limits::Limits;
+    use firn_service::budget::Budget;
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_closing_http2_connection_keeps_its_turn_for_a_while() {
+        let budget = Budget::new(&Limits::default());
+        let connections = budget.connections();
+        let activity = Activity::of(Ipv4Addr::LOCALHOST.into(), None);
+        activity.busy();
+        activity.idle();
+        let mut turn = Http2Turn::Waiting(connections.turn(TurnKind::Http2));
+        let ended = turn.run(&activity, connections, pending::<()>()).await;
+        assert_eq!(ended, None);
+        assert!(matches!(turn, Http2Turn::Busy { turn: Some(_), .. }));
+
+        sleep(MAX_HTTP2_TURN * 2).await;
+        let closing = turn.run(&activity, connections, pending::<()>());
+        assert_eq!(closing.now_or_never(), None);
+        assert!(matches!(turn, Http2Turn::Busy { turn: None, .. }));
     }
 }
