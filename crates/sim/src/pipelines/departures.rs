@@ -81,22 +81,33 @@ async fn write_and_leave(clients: &Clients, key: String, mut rng: Rng) -> Result
 
     send(&mut observer, &format!("PUNSUBSCRIBE;EXISTS {key}")).await?;
     let seen = finish(&mut observer).await?;
-    let messages: Vec<_> = seen.iter().filter_map(text_of_message).collect();
-    match seen.last() {
-        Some(Reply::Integer(1)) if messages == expected && !replies.iter().any(Reply::is_error) => {
-            clients.count("departures after the start");
-        }
-        Some(Reply::Integer(0)) if messages.is_empty() && is_cancelled => {
-            clients.count("departures before the start");
-        }
-        exists => {
-            return Err(format!(
-                "{request} (cancelled: {is_cancelled}) got {replies:?} and published {messages:?}, and EXISTS got \
-                 {exists:?}"
-            ));
-        }
-    }
+    clients.count(judge(&request, expected, is_cancelled, &replies, &seen)?);
     Ok(())
+}
+
+/// Returns the event to count. `replies` are the writer's. `seen` is what the observer got, up to its `EXISTS`.
+fn judge(
+    request: &str,
+    expected: &[&str],
+    is_cancelled: bool,
+    replies: &[Reply],
+    seen: &[Reply],
+) -> Result<&'static str, String> {
+    let messages: Vec<_> = seen.iter().filter_map(text_of_message).collect();
+    let has_error = replies.iter().any(Reply::is_error);
+    let is_acknowledged = replies.len() == request.split(';').count() && !has_error;
+    match seen.last() {
+        Some(Reply::Integer(1)) if messages == expected && !has_error => {
+            Ok("departures after the start")
+        }
+        Some(Reply::Integer(0)) if messages.is_empty() && is_cancelled && !is_acknowledged => {
+            Ok("departures before the start")
+        }
+        exists => Err(format!(
+            "{request} (cancelled: {is_cancelled}) got {replies:?} and published {messages:?}, and EXISTS got \
+             {exists:?}"
+        )),
+    }
 }
 
 async fn send(connection: &mut Connection, commands: &str) -> Result<(), String> {
@@ -130,5 +141,54 @@ fn text_of_message(reply: &Reply) -> Option<&str> {
     match &items[..] {
         [_kind, _pattern, _channel, Reply::Bulk(text)] => text.as_deref(),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REQUEST: &str = "MULTI;PUBLISH k 1;SET k 1;EXEC";
+    const MESSAGES: [&str; 2] = ["1", "set"];
+
+    /// `exec` is the reply to the last command, if one arrived.
+    fn passes(is_cancelled: bool, exec: Option<Reply>, messages: &[&str], exists: i64) -> bool {
+        let mut replies = Vec::from(["OK", "QUEUED", "QUEUED"].map(Reply::status));
+        replies.extend(exec);
+        let mut seen = Vec::new();
+        for message in messages {
+            let words = ["pmessage", "*k", "k", message];
+            seen.push(Reply::Array(
+                words.map(|word| Reply::Bulk(Some(word.into()))).into(),
+            ));
+        }
+        seen.push(Reply::Integer(exists));
+        judge(REQUEST, &MESSAGES, is_cancelled, &replies, &seen).is_ok()
+    }
+
+    #[test]
+    fn a_write_needs_each_of_its_messages_once_and_in_order() {
+        assert!(passes(true, None, &MESSAGES, 1));
+        for messages in [&[][..], &["1"], &["set", "1"], &["1", "1", "set"]] {
+            assert!(!passes(true, None, messages, 1), "{messages:?}");
+        }
+    }
+
+    #[test]
+    fn a_write_may_be_missing_only_without_messages_and_if_its_client_left() {
+        assert!(passes(true, None, &[], 0));
+        assert!(!passes(true, None, &["1"], 0));
+        assert!(!passes(true, None, &MESSAGES, 0));
+        assert!(!passes(false, None, &[], 0));
+    }
+
+    #[test]
+    fn a_reply_must_agree_with_the_effect() {
+        let success = Reply::Array(vec![Reply::Integer(1), Reply::status("OK")]);
+        assert!(passes(true, Some(success.clone()), &MESSAGES, 1));
+        assert!(!passes(true, Some(success), &[], 0));
+        let error = Reply::Error("ERR cancelled".into());
+        assert!(passes(true, Some(error.clone()), &[], 0));
+        assert!(!passes(true, Some(error), &MESSAGES, 1));
     }
 }
