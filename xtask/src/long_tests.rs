@@ -4,8 +4,8 @@ use std::env;
 use std::process::{Command, Stdio};
 
 use crate::{
-    RELEASE_STRIP, Result, build_tool, cargo_command, copy_arguments_and_variables, isolated,
-    redis, run, stdout, take_flag, target, tools,
+    RELEASE_STRIP, Result, cargo_command, copy_arguments_and_variables, isolated, redis, run,
+    stdout, take_flag, target, tools,
 };
 
 /// [`RELEASE_STRIP`] does not reach this package, which has a setting of its own.
@@ -290,7 +290,12 @@ pub(crate) fn sim(args: &[&str]) -> Result {
     match args[..] {
         ["--planted"] => run_tests("planted bugs", &mut tests("planted")),
         ["--long"] => run_tests("many seeds", &mut tests("--ignored long::")),
-        _ if is_debug => run("sim", Command::new(build_tool("firn-sim")?).args(args)),
+        _ if is_debug => {
+            // Naming the test gives the binary the features, and so the build, of `--planted`.
+            let both = format!("build {build} --test sim --bin firn-sim");
+            run("build", &mut cargo_command(&both))?;
+            run("sim", Command::new(target("debug/firn-sim")).args(args))
+        }
         _ => run(
             "sim",
             cargo_command(&format!("run --quiet {build} --")).args(args),

@@ -101,8 +101,8 @@ Long test runs:
                   micromamba for Redis 7.4, or the path of a redis-server in REDIS_SERVER)
   redis --shards [--commands N] [--seed S]
                   Compare the replies of two shards with those of Redis, while ranges move
-  sim [FLAGS]     Run the cluster simulator; `sim --help` lists its flags. --debug takes the build
-                  of the tests instead of an optimized one
+  sim [FLAGS]     Run the cluster simulator; `sim --help` lists its flags. --debug takes an
+                  unoptimized build, which shares its dependencies with the tests
   sim --long      Run the simulator's tests that have many seeds
   sim --planted   Check that the simulator finds deliberately planted bugs
   shard-model     Model-check the largest case of moves and two-phase commit

@@ -9,20 +9,36 @@ use firn_sim::shards::swarm::ShardPlan;
 use firn_sim::swarm::{Fault, Plan};
 
 use crate::replication::validation::commits_after_a_forgotten_delete;
-use crate::shards::scenarios::scan_after_a_change_of_leader;
+use crate::shards::scenarios::{scan_after_a_change_of_leader, set_that_moves_back};
 
-/// Returns the number of seeds needed to expose the bug and the first violation, or `None` if `max` seeds do not.
-fn seeds_until(bug: Bug, faults: &[Fault], max: u64) -> Option<(u64, String)> {
+/// The seeds below `max`, beginning with the one that last exposed a bug. A change of the product may shift the bug to
+/// another seed, which only makes the search longer.
+fn seeds(known: u64, max: u64) -> impl Iterator<Item = u64> {
+    assert!(known < max);
+    std::iter::once(known).chain((0..max).filter(move |seed| *seed != known))
+}
+
+fn print_found(bug: Bug, seed: u64, known: u64, violation: &str) {
+    println!(
+        "{bug:?}: seed {seed}: {:.150}",
+        violation.replace('\n', " ")
+    );
+    if seed != known {
+        println!("{bug:?}: for a quicker search, replace its known seed {known} with {seed}");
+    }
+}
+
+/// Returns the first seed that exposes the bug, and its first violation.
+fn find(bug: Bug, faults: &[Fault], mut seeds: impl Iterator<Item = u64>) -> Option<(u64, String)> {
     plant(Some(bug));
-    let found = (0..max).find_map(|seed| {
+    let found = seeds.find_map(|seed| {
         let mut plan = Plan::new(seed, 3);
         if !faults.is_empty() {
             plan.faults = faults.iter().copied().collect::<BTreeSet<_>>();
             plan.load.leases_in_ten = 6 * u64::from(faults.contains(&Fault::Leases));
         }
         let violations = run_plan(plan).violations;
-        let first = violations.into_iter().next()?;
-        Some((seed + 1, first.chars().take(150).collect()))
+        Some((seed, violations.into_iter().next()?))
     });
     plant(None);
     found
@@ -32,22 +48,27 @@ fn seeds_until(bug: Bug, faults: &[Fault], max: u64) -> Option<(u64, String)> {
 fn s42_planted_bugs_are_found() {
     use Fault::*;
     assert_found(&[
-        (Bug::EarlyAck, &[], 40),
-        (Bug::LostVote, &[], 150),
-        (Bug::StaleLease, &[Leases, Partition, Pause], 40),
-        (Bug::LocalRead, &[Partition, Delay, OneWay], 40),
-        (Bug::WrongTruncate, &[], 60),
-        (Bug::DoubleApply, &[], 40),
-        (Bug::SkippedMembership, &[Members, Kill, PowerCut], 60),
-        (Bug::HalfInstall, &[DieAtIo, Members, Wipe, Snapshot], 300),
-        (Bug::TwiceForwarded, &[], 40),
-        (Bug::FlushAhead, &[SlowLog, PowerCut, Snapshot], 100),
-        (Bug::EagerPurge, &[], 60),
-        (Bug::UnloggedTruncate, &[], 60),
-        (Bug::WallClockExpiry, &[WallJump, Kill], 40),
-        (Bug::IgnoredLogLoss, &[ShortLog, Kill], 20),
-        (Bug::StuckDiskFull, &[FullDisks, Kill], 20),
-        (Bug::BlindUpgrade, &[Builds, Transfer], 20),
+        (Bug::EarlyAck, &[], 16, 40),
+        (Bug::LostVote, &[], 11, 150),
+        (Bug::StaleLease, &[Leases, Partition, Pause], 2, 40),
+        (Bug::LocalRead, &[Partition, Delay, OneWay], 21, 40),
+        (Bug::WrongTruncate, &[], 1, 60),
+        (Bug::DoubleApply, &[], 0, 40),
+        (Bug::SkippedMembership, &[Members, Kill, PowerCut], 2, 60),
+        (
+            Bug::HalfInstall,
+            &[DieAtIo, Members, Wipe, Snapshot],
+            43,
+            300,
+        ),
+        (Bug::TwiceForwarded, &[], 0, 40),
+        (Bug::FlushAhead, &[SlowLog, PowerCut, Snapshot], 5, 100),
+        (Bug::EagerPurge, &[], 0, 60),
+        (Bug::UnloggedTruncate, &[], 1, 60),
+        (Bug::WallClockExpiry, &[WallJump, Kill], 0, 40),
+        (Bug::IgnoredLogLoss, &[ShortLog, Kill], 0, 20),
+        (Bug::StuckDiskFull, &[FullDisks, Kill], 1, 20),
+        (Bug::BlindUpgrade, &[Builds, Transfer], 0, 20),
     ]);
 }
 
@@ -55,10 +76,10 @@ fn s42_planted_bugs_are_found() {
 fn s42_planted_progress_bugs_are_found() {
     use Fault::*;
     assert_found(&[
-        (Bug::IgnoredSlowDisk, &[StoppedDisk], 10),
-        (Bug::IgnoredSlowDisk, &[SlowDisk], 20),
-        (Bug::HandoverWithoutComparing, &[SlowDisks], 20),
-        (Bug::NeverThaws, &[Freeze], 10),
+        (Bug::IgnoredSlowDisk, &[StoppedDisk], 0, 10),
+        (Bug::IgnoredSlowDisk, &[SlowDisk], 17, 20),
+        (Bug::HandoverWithoutComparing, &[SlowDisks], 0, 20),
+        (Bug::NeverThaws, &[Freeze], 0, 10),
     ]);
 }
 
@@ -66,25 +87,25 @@ fn s42_planted_progress_bugs_are_found() {
 fn s42_planted_executor_bugs_are_found() {
     use Fault::*;
     assert_found(&[
-        (Bug::DroppedCondition, &[Kill, Delay], 60),
-        (Bug::HalfTransaction, &[], 20),
-        (Bug::UnrestrictedCaller, &[], 20),
-        (Bug::EarlyReply, &[], 20),
-        (Bug::KeptWriteSet, &[], 20),
-        (Bug::DirtyRead, &[], 40),
-        (Bug::UnvalidatedError, &[Partition, Delay, OneWay], 100),
-        (Bug::SkippedDedup, &[Kill, Transfer, SlowLog], 200),
+        (Bug::DroppedCondition, &[Kill, Delay], 0, 60),
+        (Bug::HalfTransaction, &[], 0, 20),
+        (Bug::UnrestrictedCaller, &[], 0, 20),
+        (Bug::EarlyReply, &[], 0, 20),
+        (Bug::KeptWriteSet, &[], 0, 20),
+        (Bug::DirtyRead, &[], 0, 40),
+        (Bug::UnvalidatedError, &[Partition, Delay, OneWay], 0, 100),
+        (Bug::SkippedDedup, &[Kill, Transfer, SlowLog], 19, 200),
     ]);
 }
 
 #[test]
 fn s42_planted_validation_bugs_are_found() {
     assert_found(&[
-        (Bug::RangeLeftOut, &[], 40),
-        (Bug::MissedRangeDelete, &[], 100),
-        (Bug::IgnoredExpiry, &[], 40),
-        (Bug::MissedProposal, &[], 40),
-        (Bug::DroppedTombstone, &[], 100),
+        (Bug::RangeLeftOut, &[], 5, 40),
+        (Bug::MissedRangeDelete, &[], 59, 100),
+        (Bug::IgnoredExpiry, &[], 1, 40),
+        (Bug::MissedProposal, &[], 0, 40),
+        (Bug::DroppedTombstone, &[], 24, 100),
     ]);
 }
 
@@ -113,12 +134,12 @@ fn s42_planted_expiry_bugs_are_found() {
     }
 }
 
-/// Each row is a bug, the faults that expose it, and the maximum number of seeds.
-fn assert_found(rows: &[(Bug, &[Fault], u64)]) {
+/// Each row is a bug, the faults that expose it, its known seed, and the maximum number of seeds.
+fn assert_found(rows: &[(Bug, &[Fault], u64, u64)]) {
     let mut missed = Vec::new();
-    for &(bug, faults, max) in rows {
-        match seeds_until(bug, faults, max) {
-            Some((seeds, violation)) => println!("{bug:?}: after {seeds} seeds: {violation}"),
+    for &(bug, faults, known, max) in rows {
+        match find(bug, faults, seeds(known, max)) {
+            Some((seed, violation)) => print_found(bug, seed, known, &violation),
             None => missed.push(bug),
         }
     }
@@ -155,7 +176,6 @@ impl Search {
     }
 }
 
-/// A search tries its known seed first. A change of the product may shift the bug to another of these.
 const MAX_SHARDED_SEEDS: u64 = 200;
 
 #[test]
@@ -190,7 +210,7 @@ fn s42_planted_shard_bugs_are_found() {
         (Bug::VersionNotRaised, Unchanged, 0),
         (Bug::RowsByKeyRange, Unchanged, 21),
         (Bug::RowsBeforeHead, Only(&[LateCall]), 13),
-        (Bug::RowsUnderOldId, Unchanged, 141),
+        (Bug::RowsUnderOldId, Scenario(set_that_moves_back), 0),
         (Bug::RetryAtNewOwner, Unchanged, 4),
         (Bug::UnvalidatedShardReads, Unchanged, 14),
         (Bug::OvertakingWrite, Unchanged, 0),
@@ -204,15 +224,14 @@ fn s42_planted_shard_bugs_are_found() {
     for (bug, search, known) in rows {
         let violation = |seed| search.violation(seed);
         plant(Some(bug));
-        let mut seeds = std::iter::once(known).chain(0..MAX_SHARDED_SEEDS);
-        let found = seeds.find_map(|seed| Some((seed, violation(seed)?)));
+        let found = seeds(known, MAX_SHARDED_SEEDS).find_map(|seed| Some((seed, violation(seed)?)));
         plant(None);
         let Some((seed, text)) = found else {
             missed.push(bug);
             continue;
         };
         assert_eq!(violation(seed), None, "seed {seed} fails without {bug:?}");
-        println!("{bug:?}: seed {seed}: {:.150}", text.replace('\n', " "));
+        print_found(bug, seed, known, &text);
     }
     assert!(missed.is_empty(), "not found: {missed:?}");
 }

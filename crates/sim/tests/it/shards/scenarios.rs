@@ -365,6 +365,38 @@ fn a_scan_does_not_trust_a_deposed_leader() {
     }
 }
 
+/// A large set moves away, loses a member, and moves back before its old subkeys are swept. Returns the violation.
+pub(crate) fn set_that_moves_back(seed: u64) -> Option<String> {
+    simulate(async {
+        let mut plan = StorePlan::new(seed, &[1, 1]);
+        plan.sweep_interval = Duration::from_secs(600);
+        let mut store = Store::start(&plan).await.unwrap();
+        store.grow_to(2).await.unwrap();
+        let members = Vec::from_iter((0..20).map(|number| format!("{number:0LARGE$}")));
+        for member in &members {
+            command(&mut store, &["sadd", "b.set", member]).await;
+        }
+        for (to, member) in [SOURCE, FIRST].into_iter().zip(&members) {
+            command(&mut store, &["srem", "b.set", member]).await;
+            let before = command(&mut store, &["smembers", "b.set"]).await;
+            let started = start_move(&store.access, &mut store.rng, prefix("b"), to as u16);
+            started.await.unwrap();
+            finish(&mut store).await;
+            if command(&mut store, &["smembers", "b.set"]).await != before {
+                return Some(format!(
+                    "the move to shard {to} changes the members of a set"
+                ));
+            }
+        }
+        None
+    })
+}
+
+#[test]
+fn a_set_that_moves_back_does_not_regain_a_member() {
+    assert_eq!(set_that_moves_back(0), None);
+}
+
 /// Only the leader of the first shard serves the catalog, which is where the others learn of that leader.
 #[test]
 fn a_shard_finds_a_leader_that_its_catalog_lacks() {
