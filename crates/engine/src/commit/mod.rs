@@ -272,6 +272,7 @@ impl Core {
             IfNoSegment::Request
         };
         let mut yields_left = MAX_YIELDS;
+        let mut place = None;
         let result = loop {
             let mut commit = self.lock_to_write(may_wait)?;
             // A transaction may have begun its attempt alone since this write looked for reservations.
@@ -280,6 +281,8 @@ impl Core {
                 && self.reservations.is_another_alone()
             {
                 drop(commit);
+                // Without a place, each turn could go to a later transaction, until this write interrupts one.
+                place.get_or_insert_with(|| self.reservations.enter());
                 let max_delay = self.max_delay(options);
                 let has_turn = self.reservations.wait_for_turn(batch, max_delay);
                 yields_left = if has_turn { yields_left - 1 } else { 0 };
@@ -305,6 +308,7 @@ impl Core {
             // Other writers may fill that segment first. Then wait under the lock, so that a large batch cannot starve.
             if_no_segment = IfNoSegment::Wait;
         };
+        drop(place);
         drop(prepared);
         self.start_upkeep();
         let (appended, needs_scheduling) = result.map_err(|error| match error {
