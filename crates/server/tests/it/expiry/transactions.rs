@@ -271,14 +271,14 @@ async fn a_script_whose_client_has_left_is_not_repeated() {
     let (server, _, mut client) = start().await;
     // The first run lasts until the key changes. A second one would never end.
     let script = "if redis.call('GET', 'key') then while true do end end
-        local began = os.clock() while os.clock() < began + 4 do end
+        local began = os.clock() while os.clock() < began + 2.5 do end
         redis.call('SET', 'done', 1)";
     let mut leaving = connect(&server).await;
     leaving
         .send(&encode(&[b"EVAL", script.as_bytes(), b"0"]))
         .await;
     // Nothing shows that the script has reached its last tier, so leave room on both sides.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
     client.line("SET key changed").await;
     leaving.close_sending_side().await;
     // A second run could have been committing, so no error would be true. The time limit would have given one.
