@@ -163,6 +163,7 @@ pub struct NotUtf8;
 ///
 /// # Errors
 /// [`NotUtf8`] if `enc` requires text and the bytes are not UTF-8. `out` is then unchanged.
+#[inline(always)]
 pub fn push_member(out: &mut Vec<u8>, name: &str, bytes: &[u8], enc: Enc) -> Result<(), NotUtf8> {
     if !matches!(enc, Enc::Base64) && is_plain_ascii(bytes) {
         out.push(b'"');
@@ -172,6 +173,15 @@ pub fn push_member(out: &mut Vec<u8>, name: &str, bytes: &[u8], enc: Enc) -> Res
         out.push(b'"');
         return Ok(());
     }
+    push_encoded_member(out, name, bytes, enc)
+}
+
+fn push_encoded_member(
+    out: &mut Vec<u8>,
+    name: &str,
+    bytes: &[u8],
+    enc: Enc,
+) -> Result<(), NotUtf8> {
     let text = match enc {
         Enc::Base64 => None,
         Enc::Auto => std::str::from_utf8(bytes).ok(),

@@ -156,6 +156,15 @@ impl Demand {
         }
     }
 
+    /// The part of this demand that ends with the entry that reaches `bytes`.
+    pub fn up_to(self, bytes: u64) -> Self {
+        Self {
+            bytes: self.bytes.min(bytes),
+            at_least: self.at_least.min(1),
+            ..self
+        }
+    }
+
     /// Whether no more entries are needed.
     pub fn is_met(&self) -> bool {
         self.entries == 0 || (self.bytes == 0 && self.at_least == 0)

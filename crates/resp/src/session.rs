@@ -33,7 +33,12 @@ use firn_replica::cancellation::Cancellation;
 use firn_service::access::rate_limit;
 use firn_service::budget::{self, Charge};
 use firn_service::error::Error;
+use firn_service::pool::try_inline;
 use firn_service::redis::context::CallStats;
+pub use firn_service::redis::error::{
+    CommandError, CommandResult, NOT_AN_INTEGER, OUT_OF_MEMORY, SYNTAX, Wait, command_error,
+    command_error_with, read_or_stop,
+};
 use firn_service::redis::event::{Event, notify};
 use firn_service::redis::multi_get::MAX_KEYS;
 use firn_service::redis::reply::Proto;
@@ -60,11 +65,6 @@ use crate::tracking::options::TrackingOptions;
 use crate::tracking::reads::Reads;
 use crate::tracking::writes::Writes;
 use crate::wait::{SessionResult, SessionWait, Stop, Suspension, WaitResult};
-
-pub use firn_service::redis::error::{
-    CommandError, CommandResult, NOT_AN_INTEGER, OUT_OF_MEMORY, SYNTAX, Wait, command_error,
-    command_error_with, read_or_stop,
-};
 
 /// The result of a request.
 pub(crate) type CallResult = Result<CommandResponse, CommandError>;
@@ -727,9 +727,13 @@ impl Session {
         }
         if command.exec_mode == ExecMode::BlockingPool {
             self.require_acked()?;
-            self.require_blocking_pool()?;
         }
-        match self.run_row(command, args) {
+        let ran = if command.exec_mode == ExecMode::BlockingPool && !self.may_block {
+            self.scan_inline(command, args)
+        } else {
+            self.run_row(command, args)
+        };
+        match ran {
             Ok(()) => Ok(true),
             Err(Stop::Command(CommandError::NeedsTransaction | CommandError::Fenced(_)))
                 if matches!(command.run, CommandHandler::Data(_)) =>
@@ -738,6 +742,22 @@ impl Session {
             }
             Err(stop) => Err(stop),
         }
+    }
+
+    /// Runs a scan of keys if it is short and needs no disk. Anything else starts again in the work queue.
+    fn scan_inline(&mut self, command: &Command, args: Args<'_>) -> SessionResult {
+        if matches!(command.run, CommandHandler::Data(_))
+            && matches!(command.group, "generic" | "firn")
+        {
+            let reply_at = self.out.bytes.len();
+            match try_inline(|| self.run_row(command, args)) {
+                Err(_) | Ok(Err(Stop::Command(CommandError::Wait(Wait::Disk)))) => {
+                    self.out.bytes.truncate(reply_at)
+                }
+                Ok(ran) => return ran,
+            }
+        }
+        Ok(self.require_blocking_pool()?)
     }
 
     /// Calls the handler of a command.

@@ -50,6 +50,10 @@ pub use crate::serve::signals::termination;
 use crate::telemetry::logging;
 use crate::{resp, tasks};
 
+/// A worker takes every so many tasks from the shared queue. That has the acknowledged writes, and with thousands of
+/// busy connections also what the workers' own queues cannot hold.
+const GLOBAL_QUEUE_INTERVAL: u32 = 2;
+
 mod accept;
 mod beyond_limit;
 mod bind;
@@ -484,6 +488,8 @@ pub fn main_with(config: Config, options: StartOptions) -> Result<(), ServeError
                 "firn-http".into()
             }
         })
+        .max_blocking_threads(firn_service::pool::THREADS)
+        .global_queue_interval(GLOBAL_QUEUE_INTERVAL)
         .enable_all()
         .build()?;
     is_built.store(true, Ordering::Relaxed);

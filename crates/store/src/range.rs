@@ -141,6 +141,18 @@ impl EntryRef<'_> {
     }
 }
 
+#[inline(always)]
+fn stored_entry(scan: &Scan, keys_only: bool) -> EntryRef<'_> {
+    EntryRef {
+        key: scan.key(),
+        value: (!keys_only).then(|| scan.value()),
+        is_typed: scan.is_typed(),
+        kind: None,
+        version: scan.version().0,
+        expires_at_ms: scan.expires_at_ms(),
+    }
+}
+
 /// A transaction's uncommitted write: the key and its entry, or `None` for a delete.
 type PendingEntry<'w> = (&'w [u8], Option<EntryRef<'w>>);
 
@@ -264,20 +276,43 @@ impl<'w> RangeIter<'w> {
                 self.position = Position::Consumed;
             }
             if order.is_gt() {
-                return Ok(self.scan.as_ref().map(|scan| EntryRef {
-                    key: scan.key(),
-                    value: (!self.keys_only).then(|| scan.value()),
-                    is_typed: scan.is_typed(),
-                    kind: None,
-                    version: scan.version().0,
-                    expires_at_ms: scan.expires_at_ms(),
-                }));
+                return Ok(self
+                    .scan
+                    .as_ref()
+                    .map(|scan| stored_entry(scan, self.keys_only)));
             }
             if let Some((_, Some(pending))) = self.take_pending() {
                 let value = pending.value.filter(|_| !self.keys_only);
                 return Ok(Some(EntryRef { value, ..pending }));
             }
         }
+    }
+
+    /// Passes stored entries to `take`, in a loop that costs much less than [`RangeIter::next`]. That returns the first
+    /// one that `take` declines, and all entries while uncommitted writes are left.
+    ///
+    /// # Errors
+    /// As [`RangeIter::next`], and those of `take`.
+    #[inline]
+    pub fn take_stored(
+        &mut self,
+        mut take: impl FnMut(EntryRef<'_>) -> Result<bool>,
+    ) -> Result<()> {
+        let (Position::Consumed, None, Some(scan)) =
+            (self.position, &self.next_pending, &mut self.scan)
+        else {
+            return Ok(());
+        };
+        while scan.next()? {
+            let entry = stored_entry(scan, self.keys_only);
+            spend(ENTRY_NANOS + nanos_of_bytes(entry.bytes() as usize))?;
+            if !take(entry)? {
+                self.position = Position::At;
+                return Ok(());
+            }
+        }
+        self.position = Position::End;
+        Ok(())
     }
 
     /// Makes [`RangeIter::next`] repeat the stored entry that it has just returned.

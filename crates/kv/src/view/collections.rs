@@ -39,6 +39,8 @@ pub struct TypedValues {
     /// `None` if the entries need no completion.
     snapshot: Option<CollectionSnapshot>,
     /// Set for [`Detail::Values`] and [`Detail::Parts`].
+    reader: Option<(Arc<Kv>, Caller, ScopedNamespace)>,
+    /// Created for the first collection.
     dumper: Option<SnapshotDumper>,
     has_parts: bool,
 }
@@ -55,7 +57,8 @@ impl TypedValues {
         let has_values = matches!(detail, Detail::Values | Detail::Parts);
         Self {
             has_parts: detail == Detail::Parts,
-            dumper: has_values.then(|| SnapshotDumper::new(kv, caller, scoped, snapshot.clone())),
+            reader: has_values.then(|| (Arc::clone(kv), caller.clone(), scoped.clone())),
+            dumper: None,
             snapshot: (has_values || detail == Detail::Types).then_some(snapshot),
         }
     }
@@ -72,7 +75,10 @@ impl TypedValues {
         let Some(snapshot) = self.snapshot.as_ref().filter(|_| entry.is_typed) else {
             return Ok(Some(entry));
         };
-        if let Some(dumper) = &mut self.dumper {
+        if let Some((kv, caller, scoped)) = &self.reader {
+            let dumper = self
+                .dumper
+                .get_or_insert_with(|| SnapshotDumper::new(kv, caller, scoped, snapshot.clone()));
             let dumped = if self.has_parts {
                 dumper.dump_part(entry.key, from)
             } else {

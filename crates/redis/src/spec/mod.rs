@@ -39,7 +39,7 @@ pub enum ExecMode {
     Blind,
     /// Dispatches to a subcommand.
     Container,
-    /// Waits for the connection's earlier writes, then runs on the blocking pool.
+    /// Waits for the connection's earlier writes, then runs on the blocking pool. A scan of keys first tries inline.
     BlockingPool,
     /// Writes keys that its arguments do not name. The executor runs it on the blocking pool.
     RangeWrite,

@@ -13,9 +13,10 @@
 //! | [`Subject`] | many patterns and one text | an error |
 //! | [`matches()`] | a pattern that grants a permission | no match |
 
+use firn_io::work::fits_limit;
 use memchr::memmem;
 
-use crate::error::{CommandError, command_error};
+use crate::error::{CommandError, Wait, command_error};
 
 /// A pattern that needs more stars matches nothing.
 const MAX_STARS: usize = 1_000;
@@ -55,6 +56,9 @@ impl<'a> Matcher<'a> {
 
     /// Whether the whole of `text` matches. Fails if the pattern takes too many steps.
     pub fn matches(&mut self, text: &[u8]) -> Result<bool, CommandError> {
+        if !fits_limit(self.pattern.len().saturating_mul(text.len())) {
+            return Err(Wait::BlockingPool.into());
+        }
         self.steps.add(steps_for(text));
         matches_within(self.pattern, text, &mut self.steps).ok_or(TOO_MANY_STEPS)
     }

@@ -40,7 +40,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 const REST_FACTOR: u32 = 10;
 
 /// A part of the keys that a database contains.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Page {
     /// Those that expire, with their deadlines.
     expiring: Vec<(Vec<u8>, u64)>,

@@ -115,14 +115,14 @@ struct Members {
 impl Members {
     /// Collects the fields that appear before the end of the body or the first syntax error.
     async fn of(call: &mut Call<'_>) -> Result<Self, DialectReply> {
-        let body = match call.whole_body().await {
-            Ok(body) => body,
-            Err(error) => return Err(plain::service_error(&error, "Internal server error")),
-        };
-        let mut members = Self::default();
-        // The selected dialect reports syntax errors.
-        let _ = members.read(&mut Json::new(&body, Utf8::Longest));
-        Ok(members)
+        let read = call.inspect_body(|body| {
+            let mut members = Self::default();
+            // The selected dialect reports syntax errors.
+            let _ = members.read(&mut Json::new(body, Utf8::Longest));
+            members
+        });
+        read.await
+            .map_err(|error| plain::service_error(&error, "Internal server error"))
     }
 
     fn read(&mut self, json: &mut Json<'_>) -> Result<(), SyntaxError> {

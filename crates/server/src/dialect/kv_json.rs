@@ -133,13 +133,14 @@ fn not_json() -> DialectReply {
 }
 
 async fn put(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
-    let body = match call.whole_body().await {
-        Ok(body) => body,
+    // Data after the JSON value is ignored.
+    let read = match call
+        .parse_body(|body| fields(&mut Json::new(body, Utf8::EachByte), ["value"]))
+        .await
+    {
+        Ok(read) => read,
         Err(error) => return plain::service_error(&error, FAILED_WRITE),
     };
-    // Data after the JSON value is ignored.
-    let read = fields(&mut Json::new(&body, Utf8::EachByte), ["value"]);
-    call.free_body(body);
     match read {
         Err(_) | Ok(Err(WrongType)) => not_json(),
         Ok(Ok([value])) if value.is_empty() => {
@@ -154,28 +155,29 @@ async fn put(call: &mut Call<'_>, key: Vec<u8>) -> DialectReply {
 }
 
 async fn batch(call: &mut Call<'_>) -> DialectReply {
-    let body = match call.whole_body().await {
-        Ok(body) => body,
+    let fits_batch = call.fits_batch();
+    let parse = move |body: &[u8]| {
+        let mut json = Json::new(body, Utf8::EachByte);
+        let mut entries = Vec::new();
+        let mut wrong = false;
+        let read = match json.kind() {
+            Ok(Kind::Null) => json.skip(),
+            _ => json.array(&mut |json| {
+                match fields(json, ["key", "value"])? {
+                    Ok([key, value]) if fits_batch(entries.len()) => entries.push((key, value)),
+                    Ok(_) => {}
+                    Err(WrongType) => wrong = true,
+                }
+                Ok(())
+            }),
+        };
+        (read.is_ok() && !wrong).then_some(entries)
+    };
+    let entries = match call.parse_body(parse).await {
+        Ok(Some(entries)) => entries,
+        Ok(None) => return not_json(),
         Err(error) => return plain::service_error(&error, FAILED_BATCH),
     };
-    let mut json = Json::new(&body, Utf8::EachByte);
-    let mut entries = Vec::new();
-    let mut wrong = false;
-    let read = match json.kind() {
-        Ok(Kind::Null) => json.skip(),
-        _ => json.array(&mut |json| {
-            match fields(json, ["key", "value"])? {
-                Ok([key, value]) if call.fits_batch(entries.len()) => entries.push((key, value)),
-                Ok(_) => {}
-                Err(WrongType) => wrong = true,
-            }
-            Ok(())
-        }),
-    };
-    call.free_body(body);
-    if read.is_err() || wrong {
-        return not_json();
-    }
     let has_empty_field = |(key, value): &(String, String)| key.is_empty() || value.is_empty();
     if entries.iter().any(has_empty_field) {
         let status = StatusCode::INTERNAL_SERVER_ERROR;

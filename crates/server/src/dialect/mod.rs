@@ -197,7 +197,9 @@ impl<'a> Call<'a> {
             )
             .await?;
             if is_parsed {
-                body.for_items = items::reserve_for_json(&frontend.service, &body.bytes).await?;
+                body.for_items =
+                    items::reserve_for_json(&frontend.service, &body.bytes, items::Form::Batch)
+                        .await?;
             }
             self.received = Some(body);
         }
@@ -225,17 +227,28 @@ impl<'a> Call<'a> {
             .reserve_reply(bytes.sum())
     }
 
-    /// Frees the raw body after parsing. Its memory reservation now covers the parsed form.
-    fn free_body(&mut self, body: Bytes) {
-        drop(body);
+    /// Parses the body, in the work queue if it is large, and frees it. Its memory reservation then covers the result.
+    async fn parse_body<T: Send + 'static>(
+        &mut self,
+        parse: impl FnOnce(&[u8]) -> T + Send + 'static,
+    ) -> Result<T> {
+        let parsed = self.inspect_body(parse).await?;
         if let Some(received) = &mut self.received {
             received.take();
         }
+        Ok(parsed)
     }
 
-    /// Reads the body, limited only by `limits.body_bytes`.
-    async fn whole_body(&mut self) -> Result<Bytes> {
-        self.body("limits.body_bytes", u64::MAX).await
+    /// Like [`Call::parse_body`], but keeps the body.
+    async fn inspect_body<T: Send + 'static>(
+        &mut self,
+        read: impl FnOnce(&[u8]) -> T + Send + 'static,
+    ) -> Result<T> {
+        let body = self.body("limits.body_bytes", u64::MAX).await?;
+        self.frontend
+            .service
+            .inline_or_blocking(body.len(), move |_| Ok(read(&body)))
+            .await
     }
 
     fn has_body(&self) -> bool {
@@ -321,8 +334,9 @@ impl<'a> Call<'a> {
 
     /// Returns whether to keep collecting entries after `count`. An oversized batch is rejected anyway, and its parsed
     /// entries would take many times the memory of the body.
-    fn fits_batch(&self, count: usize) -> bool {
-        (count as u64) <= self.frontend.service.store().limits().batch_ops
+    fn fits_batch(&self) -> impl Fn(usize) -> bool + use<> {
+        let max = self.frontend.service.store().limits().batch_ops;
+        move |count| count as u64 <= max
     }
 
     /// The keys from `start` to `end`, both inclusive.

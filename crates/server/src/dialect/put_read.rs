@@ -96,13 +96,14 @@ async fn range(call: &mut Call<'_>, start: &[u8], end: &[u8]) -> DialectReply {
 }
 
 async fn put(call: &mut Call<'_>) -> DialectReply {
-    let body = match call.whole_body().await {
-        Ok(body) => body,
+    // Data after the JSON value is ignored.
+    let read = match call
+        .parse_body(|body| entry(&mut Json::new(body, Utf8::EachByte)))
+        .await
+    {
+        Ok(read) => read,
         Err(error) => return plain::service_error(&error, FAILED_PUT),
     };
-    // Data after the JSON value is ignored.
-    let read = entry(&mut Json::new(&body, Utf8::EachByte));
-    call.free_body(body);
     let Ok(Ok((key, data))) = read else {
         return plain::bad_request(Code::InvalidJson, "Invalid request body");
     };
@@ -150,30 +151,31 @@ fn entry(json: &mut Json<'_>) -> Result<Result<(String, String), WrongType>, Syn
 }
 
 async fn batch(call: &mut Call<'_>) -> DialectReply {
-    let body = match call.whole_body().await {
-        Ok(body) => body,
+    let fits_batch = call.fits_batch();
+    let parse = move |body: &[u8]| {
+        let mut json = Json::new(body, Utf8::EachByte);
+        let mut entries = Vec::new();
+        let mut wrong = false;
+        let read = match json.kind() {
+            Ok(Kind::Null) => json.skip(),
+            _ => json.object(&mut |json, key| {
+                match json.string_or_kind()? {
+                    Ok(_) | Err(Kind::Null) if !fits_batch(entries.len()) => {}
+                    Ok(value) => entries.push((key, (!value.is_empty()).then_some(value))),
+                    Err(Kind::Null) => entries.push((key, None)),
+                    Err(_) => wrong = true,
+                }
+                Ok(())
+            }),
+        };
+        let read = read.and_then(|()| json.end());
+        (read.is_ok() && !wrong).then_some(entries)
+    };
+    let entries = match call.parse_body(parse).await {
+        Ok(Some(entries)) => entries,
+        Ok(None) => return plain::bad_request(Code::InvalidJson, "Invalid JSON format"),
         Err(error) => return plain::service_error(&error, FAILED_BATCH),
     };
-    let mut json = Json::new(&body, Utf8::EachByte);
-    let mut entries = Vec::new();
-    let mut wrong = false;
-    let read = match json.kind() {
-        Ok(Kind::Null) => json.skip(),
-        _ => json.object(&mut |json, key| {
-            match json.string_or_kind()? {
-                Ok(_) | Err(Kind::Null) if !call.fits_batch(entries.len()) => {}
-                Ok(value) => entries.push((key, (!value.is_empty()).then_some(value))),
-                Err(Kind::Null) => entries.push((key, None)),
-                Err(_) => wrong = true,
-            }
-            Ok(())
-        }),
-    };
-    let read = read.and_then(|()| json.end());
-    call.free_body(body);
-    if read.is_err() || wrong {
-        return plain::bad_request(Code::InvalidJson, "Invalid JSON format");
-    }
     match call.batch(entries).await {
         Ok(()) => done(),
         Err(error) => plain::service_error(&error, FAILED_BATCH),

@@ -145,15 +145,14 @@ fn refused(error: &Error) -> DialectReply {
 }
 
 async fn batch(call: &mut Call<'_>) -> DialectReply {
-    let body = match call.whole_body().await {
-        Ok(body) => body,
+    let fits_batch = call.fits_batch();
+    let parse = move |body: &[u8]| lists(&mut Json::new(body, Utf8::Refuse), &fits_batch);
+    let read = match call.parse_body(parse).await {
+        Ok(read) => read,
         Err(error) => return refused(&error),
     };
     let broken = || status_only(Code::InvalidJson, StatusCode::INTERNAL_SERVER_ERROR);
     let uneven = || status_only(Code::InvalidArgument, StatusCode::BAD_REQUEST);
-    let check_count = |count| call.fits_batch(count);
-    let read = lists(&mut Json::new(&body, Utf8::Refuse), &check_count);
-    call.free_body(body);
     match read {
         Err(_) | Ok(Lists::WrongShape) => broken(),
         Ok(Lists::Null) => uneven(),

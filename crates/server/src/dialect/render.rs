@@ -123,7 +123,7 @@ impl Shape {
 }
 
 /// Renders entries in the JSON format of a `Shape`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Rows {
     shape: Shape,
     out: Vec<u8>,

@@ -14,11 +14,10 @@ pub(crate) async fn command(
     request: CommandRequest,
     key: Result<Option<IdempotencyKey>>,
 ) -> Result<CommandResponse> {
-    let words = request.words.into_iter().map(Vec::from).collect();
     let namespace = kv::namespace(&request.namespace);
     let reply = frontend
         .for_commands()
-        .command_with(namespace, &[words], key?)
+        .command_with(namespace, &[request.words], key?)
         .await?;
     Ok(CommandResponse {
         reply: reply.into_iter().next().map(value),

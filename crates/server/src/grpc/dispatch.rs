@@ -178,6 +178,7 @@ impl GrpcFrontend {
             parts,
             bytes,
             running,
+            core: &frontend.core,
         };
         match method.run {
             Dispatch::Get => call.unary(|request| kv::get(frontend, request)).await,

@@ -32,6 +32,11 @@ pub(super) fn count_items(core: &Core, op: &str, body: &[u8]) -> Result<usize> {
         )?;
         return Ok(count * ITEMS_PER_OPERATION);
     }
-    items::check(core, count)?;
+    let form = if op == "command" {
+        items::Form::Commands
+    } else {
+        items::Form::Object
+    };
+    items::check(core, count, form)?;
     Ok(count)
 }

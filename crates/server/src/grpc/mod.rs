@@ -15,7 +15,6 @@
 
 mod admin;
 mod batch;
-mod codec;
 mod command;
 mod dispatch;
 pub mod docgen;
@@ -53,8 +52,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_service::IdempotencyKey;
 use firn_service::error::{Error, Result};
+use firn_service::{Core, INLINE_WRITE_BYTES, IdempotencyKey};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, Version};
@@ -147,6 +146,7 @@ pub(crate) struct BufferedCall<'a> {
     parts: Parts,
     bytes: Bytes,
     running: &'a Arc<Request>,
+    core: &'a Core,
 }
 
 impl BufferedCall<'_> {
@@ -163,19 +163,25 @@ impl BufferedCall<'_> {
     /// Decodes the request, runs the handler and encodes its response.
     async fn unary<M, R, F, Fut>(self, handler: F) -> Reply
     where
-        M: Message + Default,
+        M: Message + Default + 'static,
         R: Message,
         F: FnOnce(M) -> Fut,
         Fut: Future<Output = Result<R>>,
     {
-        let request = match unary::read(&self.parts.headers, self.bytes) {
+        let bytes = self.bytes.len();
+        let read = move |_: &Core| Ok(unary::read(&self.parts.headers, self.bytes));
+        let read = if bytes <= INLINE_WRITE_BYTES {
+            read(self.core)
+        } else {
+            Box::pin(self.core.inline_or_blocking(bytes, read)).await
+        };
+        let request = match read.unwrap_or_else(|error| Err(status::from_error(&error))) {
             Ok(request) => request,
             Err(refused) => {
                 self.running.set_code(Code::InvalidArgument.name());
                 return refused.into_http();
             }
         };
-        drop(self.parts);
         match handler(request).await {
             Ok(answer) => {
                 self.running.set_code("ok");

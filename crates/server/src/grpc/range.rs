@@ -14,7 +14,7 @@ use firn_service::error::{Error, Result};
 use firn_service::range::EntryRef;
 use firn_service::request::scan::{RangeQuery, RangeScan, Sink};
 use prost::Message as _;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
+use prost::encoding::{WireType, encoded_len_varint, key_len};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Response, Status};
@@ -23,6 +23,7 @@ use crate::grpc::proto::{
     RangeRequest, RangeResponse, ReleaseSnapshotRequest, ReleaseSnapshotResponse,
 };
 use crate::grpc::streaming::{self, ResponseStream};
+use crate::grpc::unary::{PREFIX_BYTES, finish_message};
 use crate::grpc::{BufferedCall, Reply, kv};
 use crate::http::RequestHandler;
 use crate::http::filling::Filling;
@@ -106,12 +107,22 @@ fn summary(scan: &RangeScan<ProtoSink>) -> RangeResponse {
 }
 
 /// Renders entries as the field `entries` of a `RangeResponse`.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug)]
 struct ProtoSink {
+    /// Begins with room for the message's prefix.
     out: Vec<u8>,
 }
 
+impl Default for ProtoSink {
+    fn default() -> Self {
+        Self {
+            out: vec![0; PREFIX_BYTES],
+        }
+    }
+}
+
 impl Sink for ProtoSink {
+    #[inline]
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()> {
         let value = entry.value.unwrap_or_default();
         let bytes_len = |bytes: &[u8]| match bytes.len() {
@@ -126,18 +137,18 @@ impl Sink for ProtoSink {
             + bytes_len(entry.kind.unwrap_or_default().as_bytes());
         let out = &mut self.out;
         out.reserve(len + 16);
-        encode_key(ENTRIES, WireType::LengthDelimited, out);
-        encode_varint(len as u64, out);
+        push_tag(ENTRIES, WireType::LengthDelimited, out);
+        push_varint(len as u64, out);
         for (field, bytes) in [(KEY, entry.key), (VALUE, value)] {
             if !bytes.is_empty() {
                 push_bytes(field, bytes, out);
             }
         }
-        encode_key(VERSION, WireType::Varint, out);
-        encode_varint(entry.version, out);
+        push_tag(VERSION, WireType::Varint, out);
+        push_varint(entry.version, out);
         if let Some(at) = entry.expires_at_ms {
-            encode_key(EXPIRES_AT_MS, WireType::Varint, out);
-            encode_varint(at, out);
+            push_tag(EXPIRES_AT_MS, WireType::Varint, out);
+            push_varint(at, out);
         }
         if let Some(kind) = entry.kind {
             push_bytes(TYPE, kind.as_bytes(), out);
@@ -151,13 +162,29 @@ impl Sink for ProtoSink {
     }
 
     fn waiting_bytes(&self) -> usize {
-        self.out.len()
+        self.out.len() - PREFIX_BYTES
     }
 }
 
+/// prost's own functions write through `BufMut`, which costs several times as much.
+#[inline(always)]
+fn push_varint(mut number: u64, out: &mut Vec<u8>) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+#[inline(always)]
+fn push_tag(field: u32, wire_type: WireType, out: &mut Vec<u8>) {
+    push_varint(u64::from(field << 3 | wire_type as u32), out);
+}
+
+#[inline(always)]
 fn push_bytes(field: u32, bytes: &[u8], out: &mut Vec<u8>) {
-    encode_key(field, WireType::LengthDelimited, out);
-    encode_varint(bytes.len() as u64, out);
+    push_tag(field, WireType::LengthDelimited, out);
+    push_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
 }
 
@@ -203,7 +230,7 @@ impl Stream for Chunks {
                     Ok(filled) => filled,
                     Err(error) => return self.fail(&error),
                 };
-                let mut chunk = std::mem::take(&mut scan.sink.out);
+                let mut chunk = std::mem::take(&mut scan.sink).out;
                 self.reservation = scan.take_reservation();
                 if let Err(error) = outcome {
                     let Some(cursor) = scan.next_cursor() else {
@@ -211,16 +238,18 @@ impl Stream for Chunks {
                     };
                     push_bytes(NEXT_CURSOR, cursor.as_bytes(), &mut chunk);
                     self.state = State::Failed(error);
-                    return Poll::Ready(Some(Ok(chunk.into())));
+                    return Poll::Ready(Some(finish_message(chunk)));
                 }
                 if scan.is_done() {
                     self.running.set_code("ok");
                     chunk.extend(summary(&scan).encode_to_vec());
                     // An empty range without a summary is an empty stream.
-                    return Poll::Ready((!chunk.is_empty()).then(|| Ok(chunk.into())));
+                    return Poll::Ready(
+                        (chunk.len() > PREFIX_BYTES).then(|| finish_message(chunk)),
+                    );
                 }
                 self.state = fill(scan, &self.running);
-                Poll::Ready(Some(Ok(chunk.into())))
+                Poll::Ready(Some(finish_message(chunk)))
             }
         }
     }
@@ -265,7 +294,10 @@ mod tests {
             next_cursor: "cursor".into(),
             ..RangeResponse::default()
         };
-        assert_eq!(RangeResponse::decode(&sink.out[..]).unwrap(), message);
-        assert_eq!(sink.out, message.encode_to_vec());
+        assert_eq!(
+            RangeResponse::decode(&sink.out[PREFIX_BYTES..]).unwrap(),
+            message
+        );
+        assert_eq!(sink.out[PREFIX_BYTES..], message.encode_to_vec());
     }
 }

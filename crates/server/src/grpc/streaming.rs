@@ -1,24 +1,20 @@
 //! Calls with one request and a stream of pre-encoded responses.
 
-use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_service::error::Error;
 use prost::Message;
-use tonic::codegen::BoxFuture;
 use tonic::codegen::tokio_stream::Stream;
-use tonic::server::{Grpc, ServerStreamingService};
 use tonic::{Response, Status};
 
-use crate::grpc::codec::PreEncodedCodec;
-use crate::grpc::unary::CallBody;
+use crate::grpc::unary::{self, CallBody, Messages};
 use crate::grpc::{BufferedCall, Reply, status};
 use crate::http::RequestHandler;
 use crate::http::request::Request;
 
-/// The responses of a streaming method.
+/// The responses of a streaming method, each with its [prefix](unary::finish_message).
 pub(super) trait ResponseStream:
     Stream<Item = Result<Bytes, Status>> + Sized + Send + 'static
 {
@@ -40,42 +36,24 @@ pub(super) async fn serve<S: ResponseStream>(
 ) -> Reply {
     // This code remains if the request cannot be decoded.
     call.running.set_code(Code::InvalidArgument.name());
-    let method = Method::<S> {
-        frontend,
-        running: Arc::clone(call.running),
-        stream: PhantomData,
+    let request = match unary::read(&call.parts.headers, call.bytes) {
+        Ok(request) => request,
+        Err(refused) => return refused.into_http(),
     };
-    Grpc::new(PreEncodedCodec::<S::Message>::default())
-        .max_decoding_message_size(usize::MAX)
-        .server_streaming(method, call.into_request())
-        .await
-        .map(CallBody::Stream)
+    match S::start(&frontend, request, Arc::clone(call.running)).await {
+        Ok(response) => {
+            let (metadata, stream, extensions) = response.into_parts();
+            let mut reply = unary::with_body(CallBody::Messages(Messages(Box::pin(stream))));
+            reply.headers_mut().extend(metadata.into_headers());
+            *reply.extensions_mut() = extensions;
+            reply
+        }
+        Err(error) => fail(call.running, &error).into_http(),
+    }
 }
 
 /// Records that a call has failed, and returns its status.
 pub(super) fn fail(running: &Request, error: &Error) -> Status {
     running.set_code(error.code.name());
     status::from_error(error)
-}
-
-/// Adapts a [`ResponseStream`] to tonic.
-struct Method<S> {
-    frontend: Arc<RequestHandler>,
-    running: Arc<Request>,
-    stream: PhantomData<S>,
-}
-
-impl<S: ResponseStream> ServerStreamingService<S::Message> for Method<S> {
-    type Response = Bytes;
-    type ResponseStream = S;
-    type Future = BoxFuture<Response<S>, Status>;
-
-    fn call(&mut self, call: tonic::Request<S::Message>) -> Self::Future {
-        let frontend = Arc::clone(&self.frontend);
-        let running = Arc::clone(&self.running);
-        Box::pin(async move {
-            let started = S::start(&frontend, call.into_inner(), Arc::clone(&running)).await;
-            started.map_err(|error| fail(&running, &error))
-        })
-    }
 }

@@ -1,11 +1,11 @@
-//! Framing, status and trailers of unary calls, as specified in
+//! Framing, status and trailers of calls that have one request, as specified in
 //! <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
 //!
 //! tonic runs unary calls through its streaming code, which allocates two 8 KiB buffers and 3 KiB of state per call.
 //! That was a quarter of the cost of a `Get`.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use firn_api::code::Code;
@@ -15,9 +15,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::{Body, Frame, SizeHint};
 use prost::Message;
 use tonic::Status;
+use tonic::codegen::tokio_stream::Stream;
 use tonic::metadata::MetadataValue;
 
-use crate::grpc::{Reply, codec, status};
+use crate::grpc::{Reply, status};
 
 /// Size of the message prefix: a compression flag (1 if compressed) and the length.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -28,7 +29,10 @@ const OK: HeaderValue = HeaderValue::from_static("0");
 
 /// Decodes the single message of a request.
 pub(crate) fn read<M: Message + Default>(headers: &HeaderMap, body: Bytes) -> Result<M, Status> {
-    codec::decode(without_prefix(headers, body)?)
+    M::decode(without_prefix(headers, body)?).map_err(|e| {
+        let detail = format!("the message cannot be read: {e}");
+        status::from_error(&Error::new(Code::InvalidEncoding, detail))
+    })
 }
 
 /// The encoded message in a body.
@@ -65,7 +69,7 @@ fn without_prefix(headers: &HeaderMap, mut body: Bytes) -> Result<Bytes, Status>
     }
     if body.len() as u64 != u64::from(len) {
         return broken(format!(
-            "the message prefix declares {len} bytes, {} follow; a unary call has exactly one message",
+            "the message prefix declares {len} bytes, {} follow; this call has exactly one message",
             body.len()
         ));
     }
@@ -89,10 +93,32 @@ pub(crate) fn reply(message: &impl Message) -> Reply {
     if let Err(error) = message.encode(&mut framed) {
         return Status::internal(error.to_string()).into_http();
     }
-    let mut reply = Response::new(CallBody::Message(framed.freeze()));
+    with_body(CallBody::Message(framed.freeze()))
+}
+
+/// Fills in the prefix of a message that was encoded behind [`PREFIX_BYTES`] zeros.
+pub(super) fn finish_message(mut framed: Vec<u8>) -> Result<Bytes, Status> {
+    let len = u32::try_from(framed.len() - PREFIX_BYTES);
+    let len =
+        len.map_err(|_| Status::resource_exhausted("a message of the reply exceeds 4 GiB"))?;
+    (&mut framed[1..]).put_u32(len);
+    Ok(framed.into())
+}
+
+pub(super) fn with_body(body: CallBody) -> Reply {
+    let mut reply = Response::new(body);
     let kind = HeaderValue::from_static("application/grpc");
     reply.headers_mut().insert(CONTENT_TYPE, kind);
     reply
+}
+
+/// Messages with their prefixes. An error is the status of the call.
+pub(crate) struct Messages(pub(super) Pin<Box<dyn Stream<Item = Result<Bytes, Status>> + Send>>);
+
+impl std::fmt::Debug for Messages {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Messages").finish_non_exhaustive()
+    }
 }
 
 /// The body of a reply.
@@ -106,6 +132,8 @@ pub(crate) enum CallBody {
     #[default]
     Ended,
     /// A stream of messages.
+    Messages(Messages),
+    /// The reply of one of tonic's services.
     Stream(tonic::body::Body),
 }
 
@@ -130,6 +158,19 @@ impl Body for CallBody {
                 trailers.insert(STATUS, OK);
                 Poll::Ready(Some(Ok(Frame::trailers(trailers))))
             }
+            Self::Messages(messages) => match ready!(messages.0.as_mut().poll_next(cx)) {
+                Some(Ok(message)) => Poll::Ready(Some(Ok(Frame::data(message)))),
+                Some(Err(status)) => {
+                    *this = Self::Ended;
+                    let mut trailers = HeaderMap::new();
+                    status.add_header(&mut trailers)?;
+                    Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+                }
+                None => {
+                    *this = Self::Trailers;
+                    self.poll_frame(cx)
+                }
+            },
             Self::Ended => Poll::Ready(None),
             Self::Stream(body) => Pin::new(body).poll_frame(cx),
         }
@@ -137,7 +178,7 @@ impl Body for CallBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Message(_) | Self::Trailers => false,
+            Self::Message(_) | Self::Messages(_) | Self::Trailers => false,
             Self::Ended => true,
             Self::Stream(body) => body.is_end_stream(),
         }
@@ -146,7 +187,7 @@ impl Body for CallBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             // An exact size would be sent as `content-length`, but the deadline may still cut the body short.
-            Self::Message(_) | Self::Trailers => SizeHint::default(),
+            Self::Message(_) | Self::Messages(_) | Self::Trailers => SizeHint::default(),
             Self::Ended => SizeHint::with_exact(0),
             Self::Stream(body) => body.size_hint(),
         }

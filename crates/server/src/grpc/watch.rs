@@ -28,6 +28,7 @@ use tonic::{Response, Status};
 use crate::grpc::proto::watch_event::{self, Delete, DeleteRange, DropNamespace, Put};
 use crate::grpc::proto::{WatchEvent, WatchRequest};
 use crate::grpc::streaming::{self, ResponseStream};
+use crate::grpc::unary::{PREFIX_BYTES, finish_message};
 use crate::grpc::{BufferedCall, Reply, kv};
 use crate::http::RequestHandler;
 use crate::http::request::Request;
@@ -234,7 +235,7 @@ impl StreamEncoder for Renderer {
 /// The stream of response messages, produced at the client's pace.
 struct WatchStream {
     chunks: mpsc::Receiver<Result<Chunk>>,
-    /// The memory of the last message. tonic asks for the next one when it has passed that on.
+    /// The memory of the last message. The transport asks for the next one when it has passed that on.
     reservations: Reservations,
     running: Arc<Request>,
 }
@@ -249,7 +250,9 @@ impl Stream for WatchStream {
         match next.unwrap_or_else(|| Err(Error::shutting_down())) {
             Ok(chunk) => {
                 self.reservations = chunk.reservations;
-                Poll::Ready(Some(Ok(chunk.message)))
+                Poll::Ready(Some(finish_message(
+                    [&[0; PREFIX_BYTES], &chunk.message[..]].concat(),
+                )))
             }
             Err(error) => Poll::Ready(Some(Err(streaming::fail(&self.running, &error)))),
         }

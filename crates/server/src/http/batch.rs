@@ -12,6 +12,7 @@ use http::{HeaderValue, StatusCode};
 
 use crate::http::batch_body::parse_ops;
 use crate::http::body::Upload;
+use crate::http::items::Form;
 use crate::http::query::Params;
 use crate::http::transaction::contender_of;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
@@ -28,7 +29,7 @@ pub(crate) async fn batch(
     let durability = params.durability(&frontend.service)?;
     refuse_conditions(&parts.headers)?;
     let key = idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?;
-    let (ops, _reservation) = frontend.parse_body(body, parse_ops).await?;
+    let (ops, _reservation) = frontend.parse_body(body, Form::Batch, parse_ops).await?;
     let precedence = frontend.core.precedence();
     let commit = match contender_of(&parts.headers) {
         Some(contender) => Some(precedence.admit(contender, ns, &ops).await),

@@ -337,7 +337,7 @@ impl Body for ReplyBody {
 }
 
 /// Renders entries as JSON objects.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct JsonSink {
     pub(crate) out: Vec<u8>,
     enc: Enc,
@@ -379,6 +379,7 @@ impl JsonSink {
 }
 
 impl Sink for JsonSink {
+    #[inline]
     fn entry(&mut self, e: EntryRef<'_>) -> Result<()> {
         if self.separator == b',' && !std::mem::take(&mut self.first) {
             self.out.push(b',');

@@ -1,10 +1,9 @@
 //! Redis commands over HTTP, which give JSON access to hashes, lists and the other types.
 
-use std::collections::VecDeque;
-
+use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{CommandArg, CommandBody};
-use firn_api::lenient_json::{Json, Kind, SyntaxError, Utf8};
+use firn_api::http::Object;
+use firn_api::lenient_json::{Json, Kind, Utf8};
 use firn_api::text;
 use firn_service::Core;
 use firn_service::error::{Error, Result};
@@ -12,8 +11,12 @@ use firn_service::pool::{ENTRY_NANOS, WorkKind, spend};
 use firn_service::redis::value::Reply as RedisReply;
 use http::StatusCode;
 use http::request::Parts;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::http::body::Upload;
+use crate::http::items::Form;
+use crate::http::problem::invalid_json;
 use crate::http::query::Params;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
 use crate::http::{Reply, RequestHandler, json_bytes};
@@ -28,30 +31,9 @@ pub(crate) async fn command(
     let params = Params::parse(parts.uri.query(), &[KEY_PARAMETER])?;
     refuse_conditions(&parts.headers)?;
     let key = idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?;
-    let decode = |_: &Core, body: CommandBody, json: &[u8]| -> Result<(bool, Vec<Vec<Vec<u8>>>)> {
-        let (is_single, commands) = match body {
-            CommandBody::One(words) => (true, vec![words]),
-            CommandBody::Many(commands) => (false, commands),
-        };
-        let mut numbers = VecDeque::new();
-        if commands
-            .iter()
-            .flatten()
-            .any(|word| matches!(word, CommandArg::Number(_)))
-        {
-            let collected = collect_numbers(&mut Json::new(json, Utf8::Refuse), &mut numbers);
-            collected.map_err(|e| Error::new(Code::InvalidJson, e.to_string()))?;
-        }
-        let words = |words: Vec<CommandArg>| {
-            words
-                .into_iter()
-                .map(|word| bytes_of(word, &mut numbers))
-                .collect()
-        };
-        let commands = commands.into_iter().map(words).collect::<Result<_>>()?;
-        Ok((is_single, commands))
-    };
-    let ((is_single, commands), _reservation) = frontend.any_json_body(body, decode).await?;
+    let parse = |_: &Core, text: &Bytes| parse_commands(text);
+    let ((is_single, commands), _reservation) =
+        frontend.parse_body(body, Form::Commands, parse).await?;
     let replies = frontend
         .for_commands()
         .command_with(ns, &commands, key)
@@ -76,26 +58,69 @@ pub(crate) async fn command(
     Ok(json_bytes(StatusCode::OK, out))
 }
 
-/// Collects the numbers in nested arrays as they are written, because parsing would round long ones.
-fn collect_numbers<'a>(
-    json: &mut Json<'a>,
-    numbers: &mut VecDeque<&'a [u8]>,
-) -> Result<(), SyntaxError> {
-    match json.kind()? {
-        Kind::Array => json.array(&mut |json| collect_numbers(json, numbers)),
-        Kind::Number => json.source().map(|text| numbers.push_back(text)),
-        _ => json.skip(),
+/// Returns whether the body is a single command, and the words of each. Most words are slices of the body.
+fn parse_commands(text: &Bytes) -> Result<(bool, Vec<Vec<Bytes>>)> {
+    serde_json::from_slice::<IgnoredAny>(text).map_err(|e| invalid_json(text, &e))?;
+    let mut first_error = None;
+    let mut add_word = |json: &mut Json<'_>, words: &mut Vec<Bytes>| {
+        let source = text.slice_ref(json.source()?);
+        if first_error.is_none() {
+            first_error = word_of(source).map(|word| words.push(word)).err();
+        }
+        Ok(())
+    };
+    let mut single = Vec::new();
+    let mut commands = Vec::new();
+    let read = Json::new(text, Utf8::Refuse).array(&mut |json| {
+        if json.kind()? != Kind::Array {
+            return add_word(json, &mut single);
+        }
+        let mut words = Vec::new();
+        json.array(&mut |json| add_word(json, &mut words))?;
+        words.shrink_to_fit();
+        commands.push(words);
+        Ok(())
+    });
+    read.map_err(|_| wrong_shape())?;
+    match first_error {
+        Some(error) => Err(error),
+        None if commands.is_empty() => Ok((true, vec![single])),
+        None if single.is_empty() => Ok((false, commands)),
+        None => Err(wrong_shape()),
     }
 }
 
-/// `numbers` has the text of this word, if it is a number, and of all later numbers.
-fn bytes_of(word: CommandArg, numbers: &mut VecDeque<&[u8]>) -> Result<Vec<u8>> {
-    match word {
-        CommandArg::Text(text) => Ok(text.into_bytes()),
-        CommandArg::Number(_) => Ok(numbers.pop_front().unwrap_or_default().to_vec()),
-        CommandArg::Bytes { b64 } => text::base64_decode(&b64)
-            .map_err(|e| Error::new(Code::InvalidEncoding, format!("b64 is {e}"))),
+fn wrong_shape() -> Error {
+    let detail = "a command must be an array of arguments, and a transaction an array of commands";
+    Error::new(Code::InvalidJson, detail)
+}
+
+/// The word that a JSON value stands for. A number stays as it is written, because parsing would round a long one.
+fn word_of(source: Bytes) -> Result<Bytes> {
+    match &source[..] {
+        [b'-' | b'0'..=b'9', ..] => Ok(source),
+        [b'"', text @ .., b'"'] if text.is_ascii() && !text.contains(&b'\\') => {
+            Ok(source.slice_ref(text))
+        }
+        [b'"', ..] => {
+            let text: String =
+                serde_json::from_slice(&source).map_err(|e| invalid_json(&source, &e))?;
+            Ok(text.into())
+        }
+        _ => {
+            let word: Object<Base64Word> =
+                serde_json::from_slice(&source).map_err(|_| wrong_shape())?;
+            let bytes = text::base64_decode(&word.0.b64);
+            Ok(bytes
+                .map_err(|e| Error::new(Code::InvalidEncoding, format!("b64 is {e}")))?
+                .into())
+        }
     }
+}
+
+#[derive(Deserialize)]
+struct Base64Word {
+    b64: String,
 }
 
 fn push_list(out: &mut Vec<u8>, items: &[RedisReply]) {
@@ -166,6 +191,31 @@ fn push(out: &mut Vec<u8>, reply: &RedisReply) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn words_are_text_numbers_or_base64() {
+        let parse = |text: &'static str| parse_commands(&text.into()).map_err(|error| error.code);
+        let words = ["a", "", "\"é", "-1.50", "123456789012345678901234", "hi"].map(Bytes::from);
+        let text = r#" [ "a" , "", "\"é", -1.50 ,123456789012345678901234, {"b64":"aGk="} ] "#;
+        assert_eq!(parse(text), Ok((true, vec![words.to_vec()])));
+        assert_eq!(
+            parse(r#"[["a"],[]]"#),
+            Ok((false, vec![vec!["a".into()], vec![]]))
+        );
+        for text in [
+            "",
+            "{}",
+            "[1]x",
+            "[null]",
+            "[1,[1]]",
+            "[[[1]]]",
+            "[{}]",
+            r#"["\ud800"]"#,
+        ] {
+            assert_eq!(parse(text), Err(Code::InvalidJson), "{text}");
+        }
+        assert_eq!(parse(r#"[{"b64":"?"}]"#), Err(Code::InvalidEncoding));
+    }
 
     #[test]
     fn replies_are_json() {

@@ -10,11 +10,23 @@ use tokio::sync::OwnedSemaphorePermit;
 /// About what an item takes until its request ends: a key, an argument, or a member of an operation.
 const ITEM_BYTES: usize = 128;
 /// A list, such as a command, takes as much as this many items besides its own.
-const ITEMS_PER_LIST: usize = 3;
-/// An operation of a batch has at most this many members, unless it lists those that it does not use.
-const ITEMS_PER_OPERATION: u64 = 10;
-/// Apart from that, a request may have one item for this much of `limits.inflight_bytes`.
-const LIMIT_BYTES_PER_ITEM: u64 = 24;
+const ITEMS_PER_LIST: usize = 2;
+/// An object may have this many items besides the keys of a multi-get.
+const MAX_MEMBERS: u64 = 1_000_000;
+/// Commands may have one word for this much of `limits.inflight_bytes`. More would take all memory of a server that has
+/// the default of that limit.
+const LIMIT_BYTES_PER_WORD: u64 = 8;
+/// Commands may have this many words with any settings.
+const MIN_WORDS: u64 = 2_600_000;
+
+/// The form of a body, which decides how many items it may have.
+#[derive(Clone, Copy)]
+pub(crate) enum Form {
+    /// Its parser stops at `limits.batch_ops`.
+    Batch,
+    Commands,
+    Object,
+}
 
 /// Waits for room for this many items. The result must last as long as they do.
 pub(crate) async fn reserve(core: &Core, items: usize) -> Result<Option<OwnedSemaphorePermit>> {
@@ -29,6 +41,7 @@ pub(crate) async fn reserve(core: &Core, items: usize) -> Result<Option<OwnedSem
 pub(crate) async fn reserve_for_json(
     core: &Core,
     json: &Bytes,
+    form: Form,
 ) -> Result<Option<OwnedSemaphorePermit>> {
     let bytes = estimate_in_json(json) * ITEM_BYTES;
     if bytes <= UNCOUNTED_BUFFER_BYTES {
@@ -40,7 +53,7 @@ pub(crate) async fn reserve_for_json(
     let text = json.clone();
     let count = core.inline_or_blocking(json.len(), move |_| Ok(count_in_json(&text)));
     let items = Box::pin(count).await?;
-    check(core, items)?;
+    check(core, items, form)?;
     reserve(core, items).await
 }
 
@@ -69,13 +82,13 @@ fn count_in_json(json: &[u8]) -> usize {
 }
 
 /// Refuses a request whose items would not fit in memory even if it were alone.
-pub(crate) fn check(core: &Core, items: usize) -> Result<()> {
+pub(crate) fn check(core: &Core, items: usize, form: Form) -> Result<()> {
     let limits = core.store().limits();
-    let allowed = limits
-        .batch_ops
-        .saturating_mul(ITEMS_PER_OPERATION)
-        .max(limits.mget_keys.saturating_add(ITEMS_PER_OPERATION));
-    let max = allowed.max(limits.inflight_bytes / LIMIT_BYTES_PER_ITEM);
+    let max = match form {
+        Form::Batch => return Ok(()),
+        Form::Commands => MIN_WORDS.max(limits.inflight_bytes / LIMIT_BYTES_PER_WORD),
+        Form::Object => limits.mget_keys.saturating_add(MAX_MEMBERS),
+    };
     if items as u64 <= max {
         return Ok(());
     }
@@ -85,7 +98,7 @@ pub(crate) fn check(core: &Core, items: usize) -> Result<()> {
         max,
         items as u64,
     );
-    error.detail += "; nothing was done. Split the request, or raise limits.inflight_bytes";
+    error.detail += "; nothing was done. Split the request";
     Err(error)
 }
 

@@ -196,27 +196,19 @@ impl RequestHandler {
         body: &mut Upload,
         handle: impl FnOnce(&Core, T) -> Result<U> + Send + 'static,
     ) -> Result<(U, Received)> {
-        let handle = |core: &Core, object: Object<T>, _: &[u8]| handle(core, object.0);
-        self.any_json_body(body, handle).await
-    }
-
-    /// Like `json_body`, for any JSON value. `handle` also gets its text.
-    async fn any_json_body<T: DeserializeOwned, U: Send + 'static>(
-        &self,
-        body: &mut Upload,
-        handle: impl FnOnce(&Core, T, &[u8]) -> Result<U> + Send + 'static,
-    ) -> Result<(U, Received)> {
         let parse = |core: &Core, json: &Bytes| {
-            let parsed = serde_json::from_slice::<T>(json).map_err(|e| invalid_json(json, &e))?;
-            handle(core, parsed, json)
+            let object =
+                serde_json::from_slice::<Object<T>>(json).map_err(|e| invalid_json(json, &e))?;
+            handle(core, object.0)
         };
-        self.parse_body(body, parse).await
+        self.parse_body(body, items::Form::Object, parse).await
     }
 
     /// Reads a JSON body, waits for the memory of its items, and parses it.
     async fn parse_body<U: Send + 'static>(
         &self,
         body: &mut Upload,
+        form: items::Form,
         parse: impl FnOnce(&Core, &Bytes) -> Result<U> + Send + 'static,
     ) -> Result<(U, Received)> {
         let limit = self.service.store().limits().body_bytes;
@@ -226,7 +218,7 @@ impl RequestHandler {
         let mut received = receive(&self.service, body, body_timeout, code, name, limit).await?;
         let bytes = received.take();
         let len = bytes.len();
-        received.for_items = items::reserve_for_json(&self.service, &bytes).await?;
+        received.for_items = items::reserve_for_json(&self.service, &bytes, form).await?;
         let parse = move |core: &Core| parse(core, &bytes.slice_ref(text::without_mark(&bytes)));
         let parse_result = self.service.inline_or_blocking(len, parse).await;
         Ok((parse_result?, received))

@@ -79,6 +79,11 @@ impl ScanMemory {
     }
 
     #[inline]
+    pub(super) fn covered_bytes(&self) -> usize {
+        self.covered_bytes
+    }
+
+    #[inline]
     pub(super) fn must_wait(&self) -> bool {
         self.missing_bytes.is_some()
     }

@@ -8,6 +8,7 @@
 //! | `snapshots` | takes such snapshots, and uses them on whichever node they are |
 //! | `query` | the parameters of a scan, and its cursor |
 //! | `scan` | a scan in progress |
+//! | `short` | reads a short range outside the work queue |
 //! | `reader` | opens scans |
 
 mod memory;

@@ -9,8 +9,7 @@ use firn_api::code::Code;
 use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
 use firn_engine::ScanOptions;
 use firn_kv::Kv;
-use firn_kv::chunk::Demand;
-use firn_kv::view::collections::{Detail, TypedValues};
+use firn_kv::view::collections::TypedValues;
 use firn_replica::cancellation::Cancellation;
 use firn_shard::Shards;
 use firn_shard::scan::Scanner;
@@ -19,14 +18,13 @@ use firn_store::access::{Caller, Right};
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result};
 use firn_store::permit::Permit;
-use firn_store::pool::WorkKind;
-use firn_store::range::{Bounds, span_of};
+use firn_store::pool::{Obstacle, WorkKind};
+use firn_store::range::span_of;
 use firn_store::store::read::CollectionSnapshot;
 use firn_store::{Store, limits};
 
 use crate::range_scan::query::RangeQuery;
-use crate::range_scan::scan::{RangeScan, Sink, Source};
-use crate::range_scan::short::ShortScan;
+use crate::range_scan::scan::{LocalSource, RangeScan, Sink, Source};
 use crate::range_scan::snapshots::Snapshots;
 
 /// How often a count looks whether its client has left.
@@ -158,8 +156,22 @@ impl RangeReader {
                 .snapshots
                 .open(caller.name(), snapshot_id, &request, need)
                 .await?;
+            scan.snapshot = Some(Arc::clone(&snapshot));
+            if let Some(local) = snapshot.local() {
+                let _frozen = local.time.freeze();
+                let open = |scan: &_| {
+                    self.source_in(
+                        &Caller::UNRESTRICTED,
+                        scan,
+                        &local.scoped,
+                        local.snapshot.clone(),
+                    )
+                };
+                if scan.read_inline(open).is_ok() {
+                    return Ok(scan);
+                }
+            }
             scan.source = Source::fetched(VecDeque::new(), Some(snapshot.source(&request)));
-            scan.snapshot = Some(snapshot);
             return Ok(scan);
         }
         if !self.store.is_sharded() {
@@ -167,27 +179,21 @@ impl RangeReader {
                 .backend
                 .scan_barrier(scan.query.consistency)
                 .await?;
-            if self.read_if_short(caller, &mut scan, None).await? {
-                return scan.finish_page(is_page);
-            }
+            scan = match self.read_if_short(caller, scan, None).await? {
+                ControlFlow::Break(scan) => return Ok(scan),
+                ControlFlow::Continue(scan) => scan,
+            };
             let range_reader = Arc::clone(self);
             let caller = caller.clone();
-            let read = self.store.queue(scan.work_kind(), move || {
-                let (scoped, options) =
-                    range_reader.scan_options(&caller, &scan.query, &scan.bounds)?;
-                let snapshot = range_reader.store.snapshot_of(&scoped)?;
-                if range_reader.store.is_sharded() {
-                    return Ok(ControlFlow::Continue(scan));
-                }
-                scan.source = range_reader.local_source(
-                    &caller,
-                    &scoped,
-                    options,
-                    snapshot,
-                    scan.detail(),
-                )?;
+            let read = Box::pin(self.store.queue(scan.work_kind(), move || {
+                scan.source = match range_reader.local_source(&caller, &scan, None) {
+                    Err(error) if error.code == Code::WrongShard => {
+                        return Ok(ControlFlow::Continue(scan));
+                    }
+                    source => source?,
+                };
                 scan.finish_page(is_page).map(ControlFlow::Break)
-            });
+            }));
             scan = match read.await? {
                 ControlFlow::Break(scan) => return Ok(scan),
                 ControlFlow::Continue(scan) => scan,
@@ -202,12 +208,11 @@ impl RangeReader {
         mut scan: RangeScan<S>,
         is_page: bool,
     ) -> Result<RangeScan<S>> {
-        let detail = scan.detail();
         let query = &scan.query;
         self.store
             .catch_up_with_namespace(&query.namespace, query.consistency)
             .await?;
-        let (scoped, options) = self.scan_options(caller, query, &scan.bounds)?;
+        let scoped = self.scoped(caller, query)?;
         let request = self.permitted_request(caller, &scan, is_page)?;
         if request.span.is_empty() {
             return Ok(scan);
@@ -224,42 +229,48 @@ impl RangeReader {
                 return Ok(scan);
             }
         };
-        if self
-            .read_if_short(caller, &mut scan, Some(snapshot.clone()))
+        scan = match self
+            .read_if_short(caller, scan, Some(snapshot.clone()))
             .await?
         {
-            return Ok(scan);
-        }
+            ControlFlow::Break(scan) => return Ok(scan),
+            ControlFlow::Continue(scan) => scan,
+        };
         let caller = caller.clone();
         // A scan judges expiry by the time at which it is opened, so that must not wait in the queue.
-        let open = move || range_reader.local_source(&caller, &scoped, options, snapshot, detail);
-        scan.source = self.store.queue(WorkKind::Small, open).await?;
-        Ok(scan)
+        let open = move || {
+            scan.source = range_reader.source_in(&caller, &scan, &scoped, snapshot)?;
+            Ok(scan)
+        };
+        self.store.queue(WorkKind::Small, open).await
     }
 
-    /// Gives a scan all its entries, if they are few.
+    /// Breaks with the finished scan if its entries are few.
     async fn read_if_short<S: Sink>(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
-        scan: &mut RangeScan<S>,
+        mut scan: RangeScan<S>,
         snapshot: Option<CollectionSnapshot>,
-    ) -> Result<bool> {
-        let (scoped, options) = self.scan_options(caller, &scan.query, &scan.bounds)?;
-        let short = ShortScan {
-            kv: Arc::clone(&self.kv),
-            caller: caller.clone(),
-            scoped,
-            options,
-            detail: scan.detail(),
-            demand: Demand::new(scan.query.limit, scan.query.max_bytes),
-            time: scan.time,
-            snapshot,
+    ) -> Result<ControlFlow<RangeScan<S>, RangeScan<S>>> {
+        match scan.read_inline(|scan| self.local_source(caller, scan, snapshot.clone())) {
+            Ok(()) => return Ok(ControlFlow::Break(scan)),
+            Err(Obstacle::Work) => {
+                // A missing namespace is reported without a wait in the queue.
+                self.scoped(caller, &scan.query)?;
+                return Ok(ControlFlow::Continue(scan));
+            }
+            Err(Obstacle::Disk) => {}
+        }
+        let range_reader = Arc::clone(self);
+        let caller = caller.clone();
+        let read = move || {
+            if scan.read_from_disk(|scan| range_reader.local_source(&caller, scan, snapshot)) {
+                Ok(ControlFlow::Break(scan))
+            } else {
+                Ok(ControlFlow::Continue(scan))
+            }
         };
-        let Some(chunk) = short.read().await else {
-            return Ok(false);
-        };
-        scan.source = Source::fetched([chunk].into(), None);
-        Ok(true)
+        Box::pin(self.store.queue(WorkKind::Small, read)).await
     }
 
     /// Checks the permission for a scan whose entries may come from other nodes, and describes it for them.
@@ -288,36 +299,51 @@ impl RangeReader {
         })
     }
 
-    fn local_source(
+    /// Opens this server's data. A shard passes the snapshot in which it owns the range.
+    ///
+    /// # Errors
+    /// `wrong_shard` if there is none, and the store has become sharded.
+    fn local_source<S: Sink>(
         &self,
         caller: &Caller,
-        scoped: &ScopedNamespace,
-        options: ScanOptions,
-        snapshot: CollectionSnapshot,
-        detail: Detail,
+        scan: &RangeScan<S>,
+        snapshot: Option<CollectionSnapshot>,
     ) -> Result<Source> {
-        let iter = self.store.iter_snapshot(scoped, options, &snapshot)?;
-        let typed = TypedValues::new(&self.kv, caller, scoped, snapshot.clone(), detail);
-        Ok(Source::Local(iter, typed, snapshot))
+        let scoped = self.scoped(caller, &scan.query)?;
+        if let Some(snapshot) = snapshot {
+            return self.source_in(caller, scan, &scoped, snapshot);
+        }
+        let snapshot = self.store.snapshot_of(&scoped)?;
+        if self.store.is_sharded() {
+            return Err(Error::wrong_shard());
+        }
+        self.source_in(caller, scan, &scoped, snapshot)
     }
 
-    /// The namespace and the engine's options for a query.
-    fn scan_options(
+    fn source_in<S: Sink>(
         &self,
         caller: &Caller,
-        query: &RangeQuery,
-        bounds: &Bounds,
-    ) -> Result<(ScopedNamespace, ScanOptions)> {
-        let scope = self.store.scope_of(caller, &query.namespace)?;
-        let namespace = self.store.backend.namespace(&query.namespace)?;
-        let scoped = ScopedNamespace { namespace, scope };
-        let (start, end) = bounds.clone();
+        scan: &RangeScan<S>,
+        scoped: &ScopedNamespace,
+        snapshot: CollectionSnapshot,
+    ) -> Result<Source> {
+        let (start, end) = scan.bounds.clone();
         let options = ScanOptions {
             start,
             end,
-            reverse: query.reverse,
-            keys_only: query.keys_only,
+            reverse: scan.query.reverse,
+            keys_only: scan.query.keys_only,
         };
-        Ok((scoped, options))
+        Ok(Source::Local(Box::new(LocalSource {
+            iter: self.store.iter_snapshot(scoped, options, &snapshot)?,
+            typed: TypedValues::new(&self.kv, caller, scoped, snapshot.clone(), scan.detail()),
+            snapshot,
+        })))
+    }
+
+    fn scoped(&self, caller: &Caller, query: &RangeQuery) -> Result<ScopedNamespace> {
+        let scope = self.store.scope_of(caller, &query.namespace)?;
+        let namespace = self.store.backend.namespace(&query.namespace)?;
+        Ok(ScopedNamespace { namespace, scope })
     }
 }

@@ -21,7 +21,7 @@ use firn_store::budget::UNCOUNTED_BUFFER_BYTES;
 use firn_store::error::Result;
 use firn_store::fingerprint::{EntryHash, Fingerprint};
 use firn_store::permit::Permit;
-use firn_store::pool::{SMALL_WORK_NANOS, WorkKind};
+use firn_store::pool::{SMALL_WORK_NANOS, WorkKind, nanos_of_bytes, spend};
 use firn_store::range::{Bounds, EntryRef, Range, RangeIter, end_after, span_of};
 use firn_store::store::overdue::{MAX_EXPIRY_WAIT, ReadTime};
 use firn_store::store::read::CollectionSnapshot;
@@ -31,8 +31,8 @@ use crate::range_scan::memory::ScanMemory;
 use crate::range_scan::query::RangeQuery;
 use crate::range_scan::snapshots::OpenSnapshot;
 
-/// Receives the entries of a scan.
-pub trait Sink: Send + 'static {
+/// Receives the entries of a scan. A scan that starts again does so with a clone of its empty sink.
+pub trait Sink: Clone + Send + 'static {
     /// Receives one entry.
     ///
     /// # Errors
@@ -86,13 +86,16 @@ impl Unfinished {
     }
 }
 
+/// A scan of this server's data.
+pub(super) struct LocalSource {
+    pub(super) iter: RangeIter<'static>,
+    pub(super) typed: TypedValues,
+    pub(super) snapshot: CollectionSnapshot,
+}
+
 /// The remaining entries of a scan.
-#[allow(
-    clippy::large_enum_variant,
-    reason = "a scan has one, and it is mostly the large variant"
-)]
 pub(super) enum Source {
-    Local(RangeIter<'static>, TypedValues, CollectionSnapshot),
+    Local(Box<LocalSource>),
     Fetched {
         chunks: VecDeque<EntryChunk>,
         /// The position in the first chunk.
@@ -230,7 +233,7 @@ impl<S: Sink> RangeScan<S> {
         self.count
     }
 
-    /// Whether the scan has finished.
+    /// Whether the scan has finished. A short one has from the start, with its entries in the sink.
     pub fn is_done(&self) -> bool {
         matches!(self.source, Source::Done)
     }
@@ -372,9 +375,18 @@ impl<S: Sink> RangeScan<S> {
                 .expect_bytes(chunk.encoded_bytes().min(UNCOUNTED_BUFFER_BYTES));
         }
         while self.sink.waiting_bytes() < chunk_bytes && !self.memory.must_wait() {
+            self.copy_strings(chunk_bytes)?;
+            if self.sink.waiting_bytes() >= chunk_bytes {
+                break;
+            }
             let mut dumped = Vec::new();
             let entry = match &mut self.source {
-                Source::Local(iter, typed, snapshot) => {
+                Source::Local(local) => {
+                    let LocalSource {
+                        iter,
+                        typed,
+                        snapshot,
+                    } = &mut **local;
                     if let Some(open) = &self.unfinished {
                         typed.resolve(open.entry(&[]), Some(&open.next), &mut dumped)?
                     } else if let Some(entry) = iter.next()? {
@@ -435,6 +447,9 @@ impl<S: Sink> RangeScan<S> {
                 self.has_more = true;
                 return self.end();
             }
+            if entry.is_typed {
+                spend(nanos_of_bytes(bytes as usize))?;
+            }
             if !self.query.count_only {
                 let held_bytes = self.sink.waiting_bytes();
                 let budget = self.store.budget();
@@ -460,6 +475,53 @@ impl<S: Sink> RangeScan<S> {
             self.unfinished = unfinished;
         }
         Ok(())
+    }
+
+    /// The quick part of [`RangeScan::fill_from_source`]. It stops before any entry that needs a decision.
+    fn copy_strings(&mut self, chunk_bytes: usize) -> Result<()> {
+        let (Source::Local(local), None) = (&mut self.source, &self.unfinished) else {
+            return Ok(());
+        };
+        let room = self.memory.covered_bytes().min(chunk_bytes);
+        local.iter.take_stored(|entry| {
+            let bytes = entry.bytes();
+            let fits = self.entries_left > 0
+                && bytes <= self.bytes_left
+                && self.sink.waiting_bytes() + (bytes as usize) < room;
+            if !fits || entry.is_typed || self.time.is_past(entry.expires_at_ms) {
+                return Ok(false);
+            }
+            if !self.query.count_only {
+                self.sink.entry(entry)?;
+            }
+            self.bytes_left -= bytes;
+            self.entries_left -= 1;
+            self.count += 1;
+            if let Some(hash) = &mut self.hash {
+                hash.add(entry.key, entry.version);
+            }
+            let last_key = self.last_key.get_or_insert_default();
+            last_key.clear();
+            last_key.extend_from_slice(entry.key);
+            Ok(true)
+        })
+    }
+
+    /// Reads all entries of `source` under the caller's budget. Returns whether the scan has reached its end.
+    pub(super) fn read_whole(&mut self, source: Source) -> bool {
+        self.source = source;
+        self.sink.expect_bytes(UNCOUNTED_BUFFER_BYTES);
+        self.fill_from_source(usize::MAX).is_ok() && self.is_done()
+    }
+
+    /// Forgets what has been read.
+    pub(super) fn rewind(&mut self, empty_sink: S) {
+        let query = std::mem::take(&mut self.query);
+        *self = Self {
+            time: self.time,
+            snapshot: self.snapshot.take(),
+            ..Self::new(&self.store, query, self.bounds.clone(), empty_sink)
+        };
     }
 
     /// A task of the server must not be refused, nor a stream that has sent entries.

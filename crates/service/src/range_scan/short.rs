@@ -1,87 +1,37 @@
-//! Reads a short range whole, outside the work queue. A range that turns out to be longer starts again there.
+//! Reads a short range whole, outside the work queue.
+//!
+//! A range that turns out to be longer starts again there, so it holds no memory while it waits. So does one that
+//! fails: the full scan reports the error, after the entries before it.
 
-use std::sync::Arc;
-
-use firn_engine::ScanOptions;
-use firn_kv::Kv;
-use firn_kv::chunk::{Demand, EntryChunk};
-use firn_kv::object::part::NextPart;
-use firn_kv::view::collections::{Detail, TypedValues};
-use firn_store::access::Caller;
-use firn_store::backend::ScopedNamespace;
 use firn_store::error::Result;
-use firn_store::pool::{Obstacle, nanos_of_bytes, spend, try_inline};
-use firn_store::store::overdue::ReadTime;
-use firn_store::store::read::CollectionSnapshot;
+use firn_store::pool::{Obstacle, try_inline, within_budget};
 
-/// A scan of this server's data.
-pub(super) struct ShortScan {
-    pub(super) kv: Arc<Kv>,
-    pub(super) caller: Caller,
-    pub(super) scoped: ScopedNamespace,
-    pub(super) options: ScanOptions,
-    pub(super) detail: Detail,
-    pub(super) demand: Demand,
-    pub(super) time: ReadTime,
-    /// A shard's snapshot, in which it owns the range. Without shards, the scan takes its own.
-    pub(super) snapshot: Option<CollectionSnapshot>,
-}
+use crate::range_scan::scan::{RangeScan, Sink, Source};
 
-impl ShortScan {
-    /// Returns `None` if the range needs a full scan. That one also reports any error, after the entries before it.
-    pub(super) async fn read(self) -> Option<EntryChunk> {
-        match try_inline(|| self.read_now()) {
-            Ok(read) => return read.ok()?,
-            Err(Obstacle::Work) => return None,
-            Err(Obstacle::Disk) => {}
-        }
-        let store = Arc::clone(&self.kv.store);
-        let read = store
-            .pool()
-            .read_if_small(Arc::new(move || self.read_now()));
-        read.await.ok()?.flatten()
+impl<S: Sink> RangeScan<S> {
+    /// Reads the range on the thread of its connection. After an obstacle, the scan is at its start again.
+    pub(super) fn read_inline(
+        &mut self,
+        open: impl FnOnce(&Self) -> Result<Source>,
+    ) -> Result<(), Obstacle> {
+        let empty_sink = self.sink.clone();
+        let obstacle = match try_inline(|| open(self).is_ok_and(|source| self.read_whole(source))) {
+            Ok(true) => return Ok(()),
+            Ok(false) => Obstacle::Work,
+            Err(obstacle) => obstacle,
+        };
+        self.rewind(empty_sink);
+        Err(obstacle)
     }
 
-    fn read_now(&self) -> Result<Option<EntryChunk>> {
-        let store = &self.kv.store;
-        let snapshot = match &self.snapshot {
-            Some(snapshot) => snapshot.clone(),
-            None => store.snapshot_of(&self.scoped)?,
-        };
-        if self.snapshot.is_none() && store.is_sharded() {
-            return Ok(None);
+    /// Like [`RangeScan::read_inline`], but waits for the disk. Returns whether the range was short.
+    pub(super) fn read_from_disk(&mut self, open: impl FnOnce(&Self) -> Result<Source>) -> bool {
+        let empty_sink = self.sink.clone();
+        let is_short =
+            within_budget(|| open(self).is_ok_and(|source| self.read_whole(source))) == Some(true);
+        if !is_short {
+            self.rewind(empty_sink);
         }
-        let mut iter = store.iter_snapshot(&self.scoped, self.options.clone(), &snapshot)?;
-        let mut typed = None;
-        let mut chunk = EntryChunk::default();
-        while !self.demand.after(&chunk).is_met()
-            && let Some(entry) = iter.next()?
-        {
-            if self.time.is_past(entry.expires_at_ms) {
-                return Ok(None);
-            }
-            if !entry.is_typed {
-                chunk.push(entry);
-                continue;
-            }
-            let typed = typed.get_or_insert_with(|| {
-                TypedValues::new(
-                    &self.kv,
-                    &self.caller,
-                    &self.scoped,
-                    snapshot.clone(),
-                    self.detail,
-                )
-            });
-            let mut dumped = Vec::new();
-            if let Some(entry) = typed.resolve(entry, None, &mut dumped)? {
-                if NextPart::after(&entry).is_some() {
-                    return Ok(None);
-                }
-                spend(nanos_of_bytes(entry.bytes() as usize))?;
-                chunk.push(entry);
-            }
-        }
-        Ok(Some(chunk))
+        is_short
     }
 }

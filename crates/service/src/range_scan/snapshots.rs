@@ -28,7 +28,7 @@ use firn_shard::rpc::message::{Serve, call, kind};
 use firn_shard::scan::Scanner;
 use firn_shard::scan::range::{ChunkSource, ScanReader, ShardedScan};
 use firn_shard::scan::read::{Portion, Selection};
-use firn_shard::scan::snapshot::{PositionNeed, RangeSnapshot};
+use firn_shard::scan::snapshot::{LocalData, PositionNeed, RangeSnapshot};
 use firn_shard::{ShardId, Shards};
 use firn_store::Store;
 use firn_store::backend::Consistency;
@@ -394,6 +394,11 @@ impl OpenSnapshot {
             version: entry.version,
             expires_at_ms: entry.expires_at_ms,
         }))
+    }
+
+    /// The data of a first page, unless the store has shards.
+    pub(super) fn local(&self) -> Option<&LocalData> {
+        self.new.as_ref()?.local()
     }
 
     pub(super) fn is_first_page(&self) -> bool {

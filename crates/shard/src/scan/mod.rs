@@ -15,6 +15,7 @@
 //! | `mark` | the owner's side of a pin: `Mark`, `Confirm`, renewal and expiry |
 //! | `overdue` | waits for the overdue keys of a pin |
 //! | `overlay` | the writes of committed intents, laid over a snapshot |
+//! | `turns` | limits the large replies that are asked of a shard at a time |
 //! | `read` | the owner's side of reading ranges |
 //! | `cut` | the reader's side of the steps above: shared and paced rounds, and their retries |
 //! | `range` | pages and streams |
@@ -49,6 +50,7 @@ pub mod query;
 pub mod range;
 pub mod read;
 pub mod snapshot;
+mod turns;
 
 use std::sync::Arc;
 
@@ -60,6 +62,7 @@ use crate::members::Members;
 use crate::routing::Router;
 use crate::rpc::Rpc;
 use crate::scan::pins::Pins;
+use crate::scan::turns::Turns;
 use crate::stats::Stats;
 
 /// Reads keys and ranges from the shards that own them.
@@ -73,6 +76,7 @@ pub struct Scanner {
     router: Arc<Router>,
     committer: Arc<Committer>,
     pub(crate) pins: Pins,
+    turns: Arc<Turns>,
 }
 
 impl Scanner {
@@ -91,6 +95,7 @@ impl Scanner {
             router: Arc::clone(router),
             committer: Arc::clone(committer),
             pins: Pins::default(),
+            turns: Turns::new(rpc.store.parts.exec.threads()),
         })
     }
 }

@@ -20,6 +20,7 @@ use crate::routing::owners::Retry;
 use crate::scan::Scanner;
 use crate::scan::cut::PinnedState;
 use crate::scan::read::{Portion, ReadAloneCall, ReadCall, Selection};
+use crate::scan::turns::Turn;
 
 /// The most spans in one request.
 const MAX_SPANS: usize = 256;
@@ -36,6 +37,19 @@ struct PinReader {
     demand: Demand,
     /// Set if the last chunk has ended within a collection.
     next_part: Option<NextPart>,
+    turn: Turn,
+}
+
+/// A page that keeps its turn until it is encoded, because its entries take memory until then.
+struct FetchedPage {
+    chunks: VecDeque<EntryChunk>,
+    _turn: Turn,
+}
+
+impl ChunkSource for FetchedPage {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<EntryChunk>>> {
+        Box::pin(std::future::ready(Ok(self.chunks.pop_front())))
+    }
 }
 
 impl Selection {
@@ -70,6 +84,10 @@ impl ShardedScan {
         }
     }
 
+    fn turn(&self, scanner: &Scanner) -> Turn {
+        Turn::new(&scanner.turns, self.reader != ScanReader::Client)
+    }
+
     fn demand(&self) -> Demand {
         Demand::new(self.limit, self.max_bytes)
     }
@@ -94,6 +112,7 @@ impl PinReader {
             received: BTreeMap::new(),
             demand: scan.demand(),
             next_part: None,
+            turn: scan.turn(scanner),
         }
     }
 
@@ -107,7 +126,9 @@ impl PinReader {
                 let mut call = ReadCall {
                     pin: pin.id,
                     committed: self.state.committed.clone(),
-                    selection: self.scan.selection(spans, self.demand),
+                    selection: self
+                        .scan
+                        .selection(spans, self.turn.allow(shard, self.demand)),
                 };
                 call.selection.next_part = self.next_part.clone();
                 received.extend(match self.scanner.call_pin(pin, &call).await {
@@ -116,6 +137,14 @@ impl PinReader {
                     }
                     portions => portions?,
                 });
+                if received
+                    .front()
+                    .is_some_and(|first| first.needs_turn(&self.turn, self.demand))
+                {
+                    received.clear();
+                    self.turn.wait(shard).await?;
+                    continue;
+                }
             }
             let empty = || Error::new(Code::Internal, format!("shard {shard} read no span"));
             let Portion { chunk, rest } = received.pop_front().ok_or_else(empty)?;
@@ -145,17 +174,34 @@ impl PinReader {
 
     /// A page is read in full before any of it is returned, so that it can start again.
     async fn into_entries(mut self) -> Result<ShardedEntries> {
-        Ok(if self.scan.is_page {
-            ShardedEntries::Complete(self.read_all().await?)
+        if self.scan.is_page {
+            let chunks = self.read_all().await?;
+            return Ok(self.into_fetched(chunks));
+        }
+        self.turn.release();
+        Ok(ShardedEntries::Streamed(Box::new(self)))
+    }
+
+    fn into_fetched(self, chunks: VecDeque<EntryChunk>) -> ShardedEntries {
+        if self.scan.is_page && self.scan.reader == ScanReader::Client {
+            ShardedEntries::Streamed(Box::new(FetchedPage {
+                chunks,
+                _turn: self.turn,
+            }))
         } else {
-            ShardedEntries::Streamed(Box::new(self))
-        })
+            ShardedEntries::Complete(chunks)
+        }
     }
 }
 
 impl ChunkSource for PinReader {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<EntryChunk>>> {
-        Box::pin(self.next_chunk())
+        Box::pin(async move {
+            let chunk = self.next_chunk().await;
+            // A stream goes at the pace of its client.
+            self.turn.release();
+            chunk
+        })
     }
 }
 
@@ -214,7 +260,7 @@ impl Scanner {
                 chunks.push_back(chunk);
             }
             if reader.demand.is_met() {
-                return Ok(ShardedEntries::Complete(chunks));
+                return Ok(reader.into_fetched(chunks));
             }
         }
         let presumed = self
@@ -271,25 +317,33 @@ impl Scanner {
         scan: &ShardedScan,
         (span, shard): (Span, ShardId),
     ) -> Result<Option<PinReader>> {
-        let mut call = ReadAloneCall {
-            consistency: scan.consistency,
-            selection: scan.selection(vec![span.clone()], scan.demand()),
-        };
-        let reply = match self.rpc.call_shard_node(shard, &call).await {
-            Err(error) if call.selection.falls_back(&error) => {
-                self.rpc.call_shard_node(shard, &call).await?
+        let mut turn = scan.turn(self);
+        let (portion, pin) = loop {
+            let mut call = ReadAloneCall {
+                consistency: scan.consistency,
+                selection: scan.selection(vec![span.clone()], turn.allow(shard, scan.demand())),
+            };
+            let reply = match self.rpc.call_shard_node(shard, &call).await {
+                Err(error) if call.selection.falls_back(&error) => {
+                    self.rpc.call_shard_node(shard, &call).await?
+                }
+                reply => reply?,
+            };
+            let (peer, Some((portion, pin))) = reply else {
+                return Ok(None);
+            };
+            let pin = pin.map(|id| (shard, self.pin_handle(peer, id)));
+            if !portion.needs_turn(&turn, scan.demand()) {
+                break (portion, pin);
             }
-            reply => reply?,
-        };
-        let (peer, Some((portion, pin))) = reply else {
-            return Ok(None);
+            drop((portion, pin));
+            turn.wait(shard).await?;
         };
         let mut state = PinnedState::default();
-        state
-            .pins
-            .extend(pin.map(|id| (shard, self.pin_handle(peer, id))));
+        state.pins.extend(pin);
         let mut reader = PinReader::new(self, scan, state, vec![(span, shard)]);
         reader.received.insert(shard, [portion].into());
+        reader.turn = turn;
         Ok(Some(reader))
     }
 }

@@ -22,6 +22,7 @@ use crate::scan::Scanner;
 use crate::scan::overdue::Deadlines;
 use crate::scan::overlay::{Overlay, WrittenValues};
 use crate::scan::pins::Pin;
+use crate::scan::turns::Turn;
 
 /// A reply ends with the entry that brings it to this size.
 pub(super) const REPLY_BYTES: usize = 1 << 20;
@@ -85,6 +86,11 @@ pub struct Portion {
 wire_struct!(Portion { chunk, rest });
 
 impl Portion {
+    /// Whether it lacks entries because its read had no turn.
+    pub(super) fn needs_turn(&self, turn: &Turn, demand: Demand) -> bool {
+        self.rest.is_some() && turn.has_limited(&self.chunk, demand)
+    }
+
     fn remove(&mut self, keys: &Deadlines) -> Result<()> {
         let all = std::mem::take(&mut self.chunk);
         let mut offset = 0;

@@ -35,6 +35,7 @@ use crate::scan::Scanner;
 use crate::scan::cut::PinnedState;
 use crate::scan::kept::{ExpireCall, KeepCall, PinPosition, ReadKeptCall};
 use crate::scan::read::{Portion, REPLY_BYTES, ReadCall, Selection, rest_after};
+use crate::scan::turns::Turn;
 
 /// An optional shard has the request timeout, divided by this, to answer.
 const OPTIONAL_WAIT_DIVISOR: u32 = 5;
@@ -68,11 +69,25 @@ enum Data {
     },
 }
 
+/// A snapshot of a store without shards.
 #[derive(Debug)]
-struct LocalData {
-    scoped: ScopedNamespace,
-    snapshot: CollectionSnapshot,
-    time: SnapshotTime,
+pub struct LocalData {
+    /// The namespace, without any user's restrictions.
+    pub scoped: ScopedNamespace,
+    /// Its data.
+    pub snapshot: CollectionSnapshot,
+    /// Freeze it while reading, so that nothing expires.
+    pub time: SnapshotTime,
+}
+
+impl RangeSnapshot {
+    /// The data, unless the store has shards.
+    pub fn local(&self) -> Option<&LocalData> {
+        match &self.data {
+            Data::Local(data) => Some(data),
+            Data::Sharded { .. } => None,
+        }
+    }
 }
 
 /// Where a snapshot is in the changefeeds.
@@ -343,8 +358,22 @@ impl Scanner {
             committed: pinned.committed.clone(),
             selection,
         };
-        let mut portions = self.call_pin(pin, &ReadKeptCall { read }).await?;
-        let Portion { chunk, rest } = portions.pop().ok_or_else(other_range)?;
+        let demand = read.selection.demand;
+        let mut call = ReadKeptCall { read };
+        let mut turn = Turn::new(&self.turns, false);
+        let Portion { chunk, rest } = loop {
+            call.read.selection.demand = turn.allow(shard, demand);
+            let portion = self
+                .call_pin(pin, &call)
+                .await?
+                .pop()
+                .ok_or_else(other_range)?;
+            if !portion.needs_turn(&turn, demand) {
+                break portion;
+            }
+            drop(portion);
+            turn.wait(shard).await?;
+        };
         let rest = if reverse {
             let end = rest.map_or(Some(part.start), |rest| rest.end);
             Some(Span::new(&span.start, end.as_deref()))

@@ -64,7 +64,7 @@ pub(super) fn op(key: &[u8], action: Action, condition: Option<Condition>) -> Op
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Entries(Vec<Found>);
 
 impl Sink for Entries {

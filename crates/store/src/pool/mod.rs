@@ -24,8 +24,9 @@ use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
 use queue::Queue;
 pub use queue::{QueueStats, WorkKind, has_used_slice};
+pub use request::unless_client_leaves;
 use request::{AnyValue, AnyWork};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::error::{Error, Result};
 
@@ -35,6 +36,11 @@ pub const SMALL_WORK_NANOS: usize = 100_000;
 pub const ENTRY_NANOS: usize = 250;
 /// Looking up one key.
 pub const LOOKUP_NANOS: usize = 500;
+
+/// Further [small](WorkKind::Small) jobs wait for a thread.
+const MAX_SMALL_JOBS: usize = 384;
+/// With this many threads, the jobs of requests leave some for [`Pool::run`].
+pub const THREADS: usize = MAX_SMALL_JOBS + policy::MAX_BEGUN + 128;
 
 /// The work of copying and encoding this many bytes.
 pub const fn nanos_of_bytes(bytes: usize) -> usize {
@@ -74,8 +80,9 @@ pub fn try_inline<T>(read: impl FnOnce() -> T) -> Result<T, Obstacle> {
     }
 }
 
+/// Runs `read`, which may wait for the disk. Returns `None` if it has exceeded the budget.
 #[inline]
-fn within_budget<T>(read: impl FnOnce() -> T) -> Option<T> {
+pub fn within_budget<T>(read: impl FnOnce() -> T) -> Option<T> {
     let limit = Limit::enter(SMALL_WORK_NANOS);
     let result = read();
     (!limit.is_exceeded()).then_some(result)
@@ -89,6 +96,7 @@ pub type Read<T> = Arc<dyn Fn() -> Result<T> + Send + Sync>;
 pub struct Pool {
     threads: Arc<dyn Executor>,
     queue: Arc<Queue>,
+    small_jobs: Arc<Semaphore>,
     is_draining: watch::Sender<bool>,
     /// Limits the large values that jobs read at once.
     pub(crate) gate: ReadGate,
@@ -100,6 +108,7 @@ impl Pool {
     pub(crate) fn new(threads: Arc<dyn Executor>, gate: ReadGate) -> Self {
         Self {
             queue: Queue::new(Arc::clone(&threads)),
+            small_jobs: Arc::new(Semaphore::new(MAX_SMALL_JOBS)),
             threads,
             gate,
             is_draining: watch::Sender::new(false),
@@ -136,7 +145,7 @@ impl Pool {
     }
 
     /// Runs a read that needs the disk, without waiting in the queue. Returns `None` if it exceeds the budget.
-    pub async fn read_if_small<T: Send + 'static>(&self, read: Read<T>) -> Result<Option<T>> {
+    async fn read_if_small<T: Send + 'static>(&self, read: Read<T>) -> Result<Option<T>> {
         self.queue(WorkKind::Small, move || within_budget(&*read))
             .await?
             .transpose()
@@ -164,8 +173,15 @@ impl Pool {
             return Box::pin(self.run_boxed(work));
         }
         let gate = self.gate.clone();
-        let work = Box::new(move || gate.scope(work));
         Box::pin(async move {
+            let mut thread = None;
+            if kind == WorkKind::Small {
+                thread = Arc::clone(&self.small_jobs).acquire_owned().await.ok();
+            }
+            let work = Box::new(move || {
+                let _thread = thread;
+                gate.scope(work)
+            });
             request::run(&self.queue, kind, work)
                 .await?
                 .ok_or_else(|| self.lost_job())

@@ -34,7 +34,7 @@ const MAX_ORDERLY_DELAY: Duration = Duration::from_secs(5);
 const OLDEST_SHARE: u64 = 4;
 pub(super) const LEASE: Duration = Duration::from_millis(50);
 /// Each job that has begun holds a thread. Beyond this number only writes begin, so threads remain for small reads.
-const MAX_BEGUN: usize = 256;
+pub(super) const MAX_BEGUN: usize = 256;
 
 pub(super) type JobId = u64;
 

@@ -29,6 +29,22 @@ pub(super) fn stopped() -> Error {
     Error::new(Code::Cancelled, detail)
 }
 
+/// Lets a read wait for its turn outside the queue.
+///
+/// # Errors
+/// Its client has left meanwhile.
+pub async fn unless_client_leaves<T>(wait: impl Future<Output = T>) -> Result<T> {
+    let mut wait = std::pin::pin!(wait);
+    loop {
+        if let Ok(done) = timeout(MIN_AGE_TO_STOP, &mut wait).await {
+            return Ok(done);
+        }
+        if Cancellation::current().has_client_left() {
+            return Err(stopped());
+        }
+    }
+}
+
 /// The client of a read.
 #[derive(Clone)]
 struct Reader {

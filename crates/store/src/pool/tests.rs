@@ -105,3 +105,27 @@ async fn endless_reads_let_others_pass_and_stop_when_their_clients_leave() {
     assert!(all_ended.recv().is_err());
     assert_eq!(pool.queue_stats().abandoned, 2);
 }
+
+#[test]
+fn small_jobs_that_wait_leave_threads_for_the_server() {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder
+        .enable_time()
+        .max_blocking_threads(THREADS)
+        .build()
+        .unwrap();
+    let pool = pool();
+    let disk = Arc::new(std::sync::OnceLock::new());
+    let reads = (0..THREADS).map(|_| {
+        let disk = Arc::clone(&disk);
+        pool.queue(WorkKind::Small, move || *disk.wait())
+    });
+    let probe = async {
+        while pool.small_jobs.available_permits() > 0 {
+            tokio::task::yield_now().await;
+        }
+        disk.set(pool.run(|| 7).await.unwrap()).unwrap();
+    };
+    let (found, ()) = runtime.block_on(async { tokio::join!(tasks::try_join_all(reads), probe) });
+    assert_eq!(found.unwrap(), [7; THREADS]);
+}

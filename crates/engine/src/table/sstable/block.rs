@@ -468,7 +468,7 @@ impl Layout {
         self.entry_between(bytes, i, start, end)
     }
 
-    #[inline]
+    #[inline(always)]
     fn entry_between(&self, bytes: &[u8], i: usize, start: usize, end: usize) -> Entry {
         let kind = bytes[self.kinds() + i];
         let seqno = self.seqno + self.seqno_delta(bytes, i);

@@ -203,7 +203,7 @@ impl TableIter {
     }
 
     /// The entry after the current one.
-    #[inline]
+    #[inline(always)]
     fn entry_after(&self) -> Entry {
         let bytes = block_bytes(self.image());
         self.layout.entry_from(bytes, self.i + 1, self.entry.end)

@@ -38,7 +38,7 @@ const READ: &[u8] = &[1, 14];
 type Pairs = Vec<(String, String)>;
 
 /// Collects entries.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Collected {
     pairs: Pairs,
     kinds: Vec<Option<&'static str>>,
@@ -422,6 +422,32 @@ fn many_entries(count: usize) -> Pairs {
         )
     };
     (0..count).map(entry).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn ranges_that_wait_for_their_turn_at_a_shard_are_whole() {
+    let store = Store::split_at_m([1, 1]).await;
+    let service = store.service((0, 0));
+    let all = many_entries(800);
+    load(&service, &all).await;
+    for (start, expected) in [("n", &all[400..]), ("", &all[..])] {
+        for snapshot in [false, true] {
+            let query = RangeQuery {
+                snapshot,
+                ..query(start, "")
+            };
+            let pages = join_all((0..24).map(|_| page(&service, query.clone())));
+            let streams = join_all((0..24).map(|_| stream(&service, query.clone())));
+            let (pages, streams) = tokio::join!(pages, streams);
+            assert!(
+                pages
+                    .iter()
+                    .chain(&streams)
+                    .all(|scan| scan.sink.pairs == expected)
+            );
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -964,23 +964,23 @@ async fn a_stored_page_keeps_its_media_type_and_cannot_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn items_are_limited_in_json_but_not_in_a_raw_value() {
-    let listen = |name: &str| Listener {
-        api: ListenerApi::parse(name).unwrap(),
-        address: "127.0.0.1:0".into(),
-    };
+#[ignore = "slow: cargo xtask test"]
+async fn only_items_that_take_memory_are_limited() {
     let server = Running::start_with(|config| {
-        config.dialects.value_bytes = 1 << 20;
         config.limits.value_bytes = 1 << 20;
-        config.limits.body_bytes = 1 << 20;
-        config.limits.inflight_bytes = 4 << 20;
-        config.dialect = vec![listen("put-read"), listen("v1-raw")];
+        config.limits.body_bytes = 4 << 20;
+        config.limits.inflight_bytes = 16 << 20;
+        config.dialect = vec![Listener {
+            api: ListenerApi::parse("put-read").unwrap(),
+            address: "127.0.0.1:0".into(),
+        }];
     })
     .await;
-    let lists = "[".repeat(500_000);
-    let parsed = send_to(server.dialects[0], "POST", "/batchput", &lists).await;
-    assert!(parsed.text().contains("items"), "{}", parsed.text());
-    let raw = send_to(server.dialects[1], "PUT", "/v1/k", &lists).await;
-    assert_eq!(raw.status, 201);
+    let lists = format!("[{}[]]", "[],".repeat(900_000));
+    let refused = send_to(server.address, "POST", "/v1/command", &lists).await;
+    assert!(refused.text().contains("items"), "{}", refused.text());
+    let body = format!(r#"{{"key":"k","data":"v","ignored":{lists}}}"#);
+    let stored = send_to(server.dialects[0], "POST", "/put", &body).await;
+    assert_eq!(stored.status, 200, "{}", stored.text());
     server.stop().await;
 }

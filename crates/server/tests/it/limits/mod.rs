@@ -2,6 +2,7 @@
 
 mod buffers;
 mod memory;
+mod queue;
 mod rate;
 pub(crate) mod slow_clients;
 mod tables;

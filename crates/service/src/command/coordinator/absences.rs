@@ -23,6 +23,7 @@ use firn_store::access::Right;
 use firn_store::backend::history::may_have_written;
 use firn_store::backend::{Consistency, ScopedNamespace, find_namespace, read_error};
 use firn_store::error::{Error, Result};
+use firn_store::pool::WorkKind;
 
 use crate::command::coordinator::Coordinator;
 
@@ -65,7 +66,7 @@ impl BeginWatchCall {
             return Ok((None, None));
         }
         let keys = self.keys.clone();
-        let read = coordinator.store.blocking(move || {
+        let read = coordinator.store.queue(WorkKind::Small, move || {
             let mut versions = Vec::with_capacity(keys.len());
             let mut expiries = Vec::new();
             for key in &keys {
@@ -135,7 +136,7 @@ impl Serve for CheckAbsencesCall {
     async fn serve(self, coordinator: &Arc<Coordinator>) -> Result<Self::Reply> {
         coordinator.store.read_barrier(false, None).await?;
         let view = coordinator.members.shard_view()?;
-        let check = coordinator.store.blocking(move || {
+        let check = coordinator.store.queue(WorkKind::Small, move || {
             for absence in &self.absences {
                 if !absence.has_lasted(&view)? {
                     return Ok(None);

@@ -23,7 +23,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 const KEY_OVERHEAD_BYTES: usize = 16;
 
 /// Collects keys and values.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Entries {
     /// Only entries of this type are collected.
     kind: Option<Vec<u8>>,
@@ -104,7 +104,7 @@ impl CommandRouter {
                 .await?,
         );
         let mut count = 0;
-        while !scan.is_done() {
+        loop {
             let filled;
             (scan, filled) = scan.fill_async(CHUNK_BYTES).await?;
             filled?;
@@ -121,6 +121,9 @@ impl CommandRouter {
                 )));
             }
             context.charge_replies()?;
+            if scan.is_done() {
+                break;
+            }
         }
         let items = context.out.bytes.len();
         context.out.array(count);

@@ -92,13 +92,13 @@ fn may_change_data(request: &CommandRequest) -> bool {
     commands.any(|command| command.flags.writes && !command.name.ends_with("|kill"))
 }
 
-fn hash_of(commands: &[Vec<Vec<u8>>]) -> RequestHash {
+fn hash_of(commands: &[Vec<impl AsRef<[u8]>>]) -> RequestHash {
     // No description of a batch begins like this.
     let mut description = b"commands".to_vec();
     for words in commands {
         (words.len() as u64).put(&mut description);
         for word in words {
-            RequestHash::of(word).put(&mut description);
+            RequestHash::of(word.as_ref()).put(&mut description);
         }
     }
     RequestHash::of(&description)
@@ -126,7 +126,7 @@ impl Service {
     pub fn command_with<'a>(
         &'a self,
         namespace: &'a str,
-        commands: &'a [Vec<Vec<u8>>],
+        commands: &'a [Vec<impl AsRef<[u8]> + Sync>],
         key: Option<IdempotencyKey>,
     ) -> BoxFuture<'a, Result<Vec<Reply>>> {
         Box::pin(async move {
@@ -230,7 +230,11 @@ impl Service {
     }
 
     /// Looks up the commands, and checks their arity and permissions.
-    fn request_of(&self, namespace: &str, commands: &[Vec<Vec<u8>>]) -> Result<CommandRequest> {
+    fn request_of(
+        &self,
+        namespace: &str,
+        commands: &[Vec<impl AsRef<[u8]>>],
+    ) -> Result<CommandRequest> {
         let mut command_list = CommandList::default();
         // An error needs a command index only if there are several commands.
         let at = |error: Error, index: usize| match commands.len() {
@@ -249,7 +253,7 @@ impl Service {
                 let command = &COMMANDS.rows[usize::from(row)];
                 !matches!(command.name, "select" | "firn.durability")
             });
-            let name = words.first().map_or(&[][..], Vec::as_slice);
+            let name = words.first().map_or(&[][..], AsRef::as_ref);
             let name = name
                 .get(..MAX_QUOTED_NAME_BYTES)
                 .unwrap_or(name)
