@@ -6,7 +6,7 @@ use firn_replica::shard::types::CATALOG_SHARD;
 use firn_shard::members::list::serving;
 use firn_shard::watch::changes::LAST_READ;
 use firn_shard::watch::feed::{ShardFeed, other_store};
-use firn_shard::watch::token::Token;
+use firn_shard::watch::token::{PartialToken, Token};
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
 use firn_store::permit::Permit;
@@ -75,7 +75,15 @@ impl Service {
         admitted: (Permit, OwnedSemaphorePermit),
         sink: S,
     ) -> Result<ShardFeed<S>> {
-        let token = token.map(Token::decode).transpose()?;
+        let token = match token.and_then(PartialToken::decode) {
+            Some(partial) => Some(
+                self.shards()
+                    .watcher
+                    .complete_token(partial, &admitted.0)
+                    .await?,
+            ),
+            None => token.map(Token::decode).transpose()?,
+        };
         let store = self
             .shards()
             .members

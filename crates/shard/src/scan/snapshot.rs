@@ -37,14 +37,14 @@ use crate::scan::kept::{ExpireCall, KeepCall, PinPosition, ReadKeptCall};
 use crate::scan::read::{Portion, REPLY_BYTES, ReadCall, Selection, rest_after};
 
 /// An optional shard has the request timeout, divided by this, to answer.
-const OPTIONAL_WAIT_DIVISOR: u32 = 5;
+const OPTIONAL_WAIT_DIVISOR: u32 = 50;
 
 /// How much a reader needs the position of its snapshot. That decides on the shards that own none of its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PositionNeed {
     /// They are not asked.
     Unneeded,
-    /// They are left out unless all answer soon.
+    /// They are left out unless all answer soon. A watch then asks them for their positions.
     Optional,
     /// They are left out only if one has been down for longer than a request waits.
     Needed,
@@ -53,8 +53,8 @@ pub enum PositionNeed {
 /// A range at one instant. Dropping it releases what it has pinned, on any node.
 #[derive(Debug)]
 pub struct RangeSnapshot {
-    namespace: String,
-    span: Span,
+    pub(crate) namespace: String,
+    pub(crate) span: Span,
     data: Data,
     pub(crate) position: SnapshotPosition,
 }
@@ -81,6 +81,8 @@ pub(crate) enum SnapshotPosition {
     /// The last version in a snapshot without shards.
     Version(SeqNo),
     Shards(StoreId, BTreeMap<ShardId, PinPosition>),
+    /// Only the owners of its keys were asked.
+    Owners(StoreId, BTreeMap<ShardId, PinPosition>),
     /// A shard was left out.
     Unknown,
 }
@@ -198,6 +200,8 @@ impl Scanner {
         } else if has_others {
             // This node's catalog lacks a new shard.
             return Err(Error::wrong_shard());
+        } else if need == PositionNeed::Optional {
+            SnapshotPosition::Owners(state.identity.store, positions)
         } else {
             SnapshotPosition::Unknown
         };

@@ -5,6 +5,7 @@
 //! | `token` | the position of a watch, and its text form |
 //! | `changes` | a shard's side: filters its changefeed, and waits for changes |
 //! | `start` | finds the position of a watch that starts now |
+//! | `partial` | finds the position of a snapshot that has left out shards |
 //! | `merge` | the order in which the changes of the shards are delivered |
 //! | `feed` | a watch in progress: asks the shards, and feeds a sink |
 //!
@@ -27,6 +28,7 @@
 pub mod changes;
 pub mod feed;
 mod merge;
+mod partial;
 pub(super) mod start;
 pub(crate) mod timed;
 pub mod token;

@@ -4,7 +4,8 @@
 //! version u8 | the encoding of `Token` | the low 4 bytes of the XXH3 hash of all that, little-endian
 //! ```
 //!
-//! Version 2 is used only while `Token::included` is not empty. Version 1 lacks that last field.
+//! Version 2 is used only while `Token::included` is not empty. Version 1 lacks that last field. Version 3 has
+//! a [`PartialToken`].
 //!
 //! The checksum guards against mistakes. A forged token gives no access, because the watch's filter is checked.
 
@@ -13,7 +14,7 @@ use std::collections::BTreeMap;
 use firn_api::code::Code;
 use firn_api::text::{base64url_decode, base64url_encode};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, StoreId, TxnId};
+use firn_replica::shard::{ShardId, Span, StoreId, TxnId};
 use firn_replica::wire::Wire;
 use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
@@ -24,6 +25,7 @@ use crate::scan::snapshot::{RangeSnapshot, SnapshotPosition};
 
 const VERSION: u8 = 1;
 const VERSION_WITH_INCLUDED: u8 = 2;
+const VERSION_PARTIAL: u8 = 3;
 /// The encoding of an empty list.
 const EMPTY_LIST: u8 = 0;
 /// The token of a snapshot whose position is not known.
@@ -83,6 +85,44 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
     (xxh3_64(bytes) as u32).to_le_bytes()
 }
 
+fn to_text(mut body: Vec<u8>) -> String {
+    body.extend(checksum(&body));
+    base64url_encode(&body)
+}
+
+fn from_text(text: &str) -> Option<Vec<u8>> {
+    let bytes = base64url_decode(text).ok()?;
+    let (body, sum) = bytes.split_last_chunk::<4>()?;
+    (checksum(body) == *sum).then(|| body.to_vec())
+}
+
+/// The position of a snapshot in the shards that owned its keys. A watch of the same keys completes it.
+#[derive(Debug)]
+pub struct PartialToken {
+    pub(super) range_hash: u64,
+    pub(super) owners: Token,
+}
+wire_struct!(PartialToken { range_hash, owners });
+
+pub(super) fn range_hash(namespace: &str, span: &Span) -> u64 {
+    let mut bytes = span.to_bytes();
+    bytes.extend(namespace.as_bytes());
+    xxh3_64(&bytes)
+}
+
+impl PartialToken {
+    fn encode(&self) -> String {
+        let mut bytes = vec![VERSION_PARTIAL];
+        self.put(&mut bytes);
+        to_text(bytes)
+    }
+
+    /// Parses the text form. Returns `None` for any other token.
+    pub fn decode(text: &str) -> Option<Self> {
+        Self::from_bytes(from_text(text)?.strip_prefix(&[VERSION_PARTIAL])?)
+    }
+}
+
 impl Token {
     /// The position of a watch that knows only shard 0.
     pub fn of_version(store: StoreId, next: u64) -> Self {
@@ -106,8 +146,7 @@ impl Token {
             bytes[0] = VERSION;
             bytes.pop();
         }
-        bytes.extend(checksum(&bytes));
-        base64url_encode(&bytes)
+        to_text(bytes)
     }
 
     /// Parses the text form, or fails with an error for the client.
@@ -118,9 +157,7 @@ impl Token {
             return Err(Error::new(Code::VersionTooOld, detail));
         }
         let decode = || {
-            let bytes = base64url_decode(text).ok()?;
-            let (body, sum) = bytes.split_last_chunk::<4>()?;
-            let body = Some(body).filter(|body| checksum(body) == *sum)?;
+            let body = from_text(text)?;
             let token = match body.split_first()? {
                 (&VERSION, fields) => Self::from_bytes(&[fields, &[EMPTY_LIST]].concat()),
                 (&VERSION_WITH_INCLUDED, fields) => Self::from_bytes(fields),
@@ -151,7 +188,9 @@ impl RangeSnapshot {
     pub fn watch_token(&self) -> String {
         let (store, pins) = match &self.position {
             SnapshotPosition::Version(version) => return (version.0 + 1).to_string(),
-            SnapshotPosition::Shards(store, pins) => (*store, pins),
+            SnapshotPosition::Shards(store, pins) | SnapshotPosition::Owners(store, pins) => {
+                (*store, pins)
+            }
             SnapshotPosition::Unknown => return UNAVAILABLE.to_owned(),
         };
         let mut token = Token::of_version(store, 1);
@@ -170,6 +209,14 @@ impl RangeSnapshot {
             token
                 .included
                 .extend(pin.included.iter().map(|id| (shard, *id)));
+        }
+        if matches!(self.position, SnapshotPosition::Owners(..)) {
+            token.shards.retain(|shard, _| pins.contains_key(shard));
+            let partial = PartialToken {
+                range_hash: range_hash(&self.namespace, &self.span),
+                owners: token,
+            };
+            return partial.encode();
         }
         token.encode()
     }

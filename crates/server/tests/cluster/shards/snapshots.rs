@@ -206,7 +206,11 @@ async fn an_unrelated_shard_that_stays_down_costs_only_the_watch_token() {
 #[ignore = "slow: cargo xtask test"]
 async fn pages_and_watches_are_exact_during_transactions_and_moves() {
     const KEYS: [&str; 3] = ["a", "g", "z"];
-    let store = Store::start(&[1, 1, 1]).await;
+    // On a busy machine, no shard must count as slow.
+    let store = Store::configured(&[1, 1, 1], |_, config| {
+        config.request_timeout = Duration::from_secs(300)
+    })
+    .await;
     store.move_range("default", "m", "", 1).await;
     let batch = json!({ "ops": KEYS.map(|key| json!({"op": "increment", "key": key})) });
     assert_eq!(
@@ -334,6 +338,34 @@ async fn a_short_range_or_one_without_a_token_needs_no_unrelated_shard() {
     assert_eq!(reply.json()["watch_token"], "unavailable");
     store.stop_shard(1).await;
     assert_eq!(page(&store, (0, 0), "end=m&limit=10").await["count"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_continues_a_short_range_that_has_left_out_a_shard() {
+    let store = Store::split_at_m([1, 1]).await;
+    // The second range has an earlier change in the shard that is left out.
+    for (owner, bounds) in [(0, "end=c"), (1, "start=a&end=b&include_end")] {
+        let at = (owner, 0);
+        store.put(at, "a", "before").await;
+        store.filter_calls(|_, _, _| Fate::Refuse);
+        let first = page(&store, at, &format!("{bounds}&limit=10")).await;
+        store.heal();
+        store.put(at, "a", "after").await;
+        let token = first["watch_token"].as_str().unwrap();
+        let query = format!("{bounds}&token={token}");
+        let mut lines = Lines::open(&store, at, &query, "").await;
+        let assert_refused = async |query: &str| {
+            let reply = store
+                .send(at, "GET", &format!("/v1/watch?{query}"), &[], b"")
+                .await;
+            reply.problem(410, "version_too_old");
+        };
+        assert_refused(&format!("token={token}")).await;
+        store.move_range("default", "a", "c", 1 - owner).await;
+        store.put(at, "a", "moved").await;
+        assert_eq!(lines.changes(2).await, ["put a after", "put a moved"]);
+        assert_refused(&query).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
