@@ -1,20 +1,28 @@
-//! Lets a client's transaction that keeps losing go before younger ones.
+//! Lets a client's transaction that keeps losing go before other writers.
 //!
-//! A commit that fails can reserve what it has checked, for the time of its next run. Commits of younger transactions
-//! that write those keys wait meanwhile. The oldest waits for nobody, so each transaction wins in the end.
+//! A commit that fails can reserve what it has checked, for the time of its next run. Younger writers of those keys
+//! wait meanwhile, on their client's node. The oldest waits for nobody, so each transaction wins in the end. A *plain*
+//! write, which names no transaction, has the age `PLAIN_AGE` when it arrives.
 //!
 //! # Invariants
 //!
-//! 1. **It only delays,** and only commits that name their transaction. Conditions alone keep the data right. So
-//!    nothing is stored, and a node may miss a `ReserveCall`, or not know it.
+//! 1. **It only delays.** Conditions alone keep the data right. So nothing is stored, and a node may miss a
+//!    `ReserveCall`, or not know it.
 //! 2. **Time and memory are bounded,** whatever clients claim.
+//! 3. **A writer waits only for a commit that is due within its own limit.**
+//! 4. **Without reservations, a plain write reads one flag.**
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_kv::batch::{Action, Op};
+use firn_engine::batch::BatchReader;
+use firn_kv::batch::{Action, KvBatch, Op};
+use firn_kv::databases::database_name;
+use firn_redis::request::CommandRequest;
 use firn_replica::shard::{Span, SpanMap};
 use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
@@ -23,11 +31,12 @@ use firn_shard::Shards;
 use firn_shard::rpc::Rpc;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::Store;
+use firn_store::backend::batch::Batch;
 use firn_store::error::{Error, Result};
 use firn_store::range::span_of;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::command::publish::Publisher;
 
@@ -35,6 +44,12 @@ use crate::command::publish::Publisher;
 pub(crate) const RESERVE_CALL: u8 = 0xf5;
 /// The longest reservation, and the longest wait of a commit.
 const MAX_TIME: Duration = Duration::from_secs(5);
+/// Only a transaction that has been losing for this long holds up plain writes.
+const PLAIN_AGE: Duration = Duration::from_millis(250);
+/// The longest wait of a plain write. Some Redis clients time out after 2 seconds.
+const MAX_PLAIN_WAIT: Duration = Duration::from_millis(1_500);
+/// The longest pause of [`Contender::let_writes_finish`].
+const MAX_FINISHING_TIME: Duration = Duration::from_millis(100);
 /// Beyond this number, that of the youngest transaction ends.
 const MAX_RESERVATIONS: usize = 64;
 /// A reservation ends with the check that brings its keys to this size.
@@ -43,6 +58,16 @@ const MAX_RESERVED_BYTES: usize = 16 << 10;
 const MAX_KEYS: usize = 1_024;
 /// How long a node of another shard may take to accept a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// How long the current request may still wait, if its client has said so.
+    static MAX_WAIT: Cell<Duration>;
+}
+
+/// Runs a request that waits for reservations only once, and at most for `max_wait`.
+pub fn with_max_wait<F: Future>(max_wait: Duration, request: F) -> impl Future<Output = F::Output> {
+    MAX_WAIT.scope(Cell::new(max_wait), request)
+}
 
 /// What a commit says about its transaction.
 #[derive(Clone, Copy, Debug)]
@@ -53,6 +78,16 @@ pub struct Contender {
     pub age: Duration,
     /// For how long to reserve its checks if one fails.
     pub reserve: Duration,
+}
+
+impl Contender {
+    /// Delays the reply to a commit that has lost and reserved. Otherwise its next run would read at once, and lose to
+    /// the writes that are under way. Those take about as long as the commit did.
+    pub async fn let_writes_finish(self, commit_time: Duration) {
+        if !self.reserve.is_zero() && self.age >= PLAIN_AGE {
+            sleep(MAX_FINISHING_TIME.min(commit_time * 2)).await;
+        }
+    }
 }
 
 call! {
@@ -91,10 +126,35 @@ impl Age {
 #[derive(Debug)]
 struct Reservation {
     age: Age,
+    /// When the next commit is expected. Clients reserve for twice that time.
+    due_at: Instant,
     ends_at: Instant,
     namespace: String,
     keys: SpanMap<()>,
 }
+
+impl Reservation {
+    fn has_key(&self, key: &[u8]) -> bool {
+        self.keys.get(key).is_some()
+    }
+
+    /// `namespace` is that of the operations that name none.
+    fn is_written_by(&self, namespace: &str, ops: &[Op]) -> bool {
+        ops.iter()
+            .filter(|op| op.action.writes())
+            .take(MAX_KEYS)
+            .filter(|op| op.namespace.as_deref().unwrap_or(namespace) == self.namespace)
+            .any(|op| match &op.action {
+                Action::DeleteRange { range } => {
+                    self.keys.within(&span_of(&range.bounds())).next().is_some()
+                }
+                _ => self.has_key(&op.key),
+            })
+    }
+}
+
+/// Tells whether a request writes a reserved key.
+type IsWritten<'a> = &'a mut (dyn FnMut(&Reservation) -> bool + Send);
 
 /// A commit that may be applied now.
 #[derive(Debug)]
@@ -113,6 +173,8 @@ pub struct Precedence {
     rpc: Arc<Rpc>,
     publisher: Arc<Publisher>,
     reservations: Mutex<BTreeMap<u64, Reservation>>,
+    /// Whether `reservations` has any. It changes under that lock.
+    is_any_reserved: AtomicBool,
     changed: Notify,
 }
 
@@ -138,11 +200,13 @@ impl Precedence {
             rpc: Arc::clone(&shards.rpc),
             publisher: Arc::clone(publisher),
             reservations: Mutex::default(),
+            is_any_reserved: AtomicBool::new(false),
             changed: Notify::new(),
         })
     }
 
-    /// Waits while an older transaction has reserved a key that a batch writes.
+    /// Waits while an older transaction has reserved a key that a commit writes. Call this within
+    /// [`with_max_wait`], or the batch waits again as a plain write.
     pub fn admit<'a>(
         &'a self,
         contender: Contender,
@@ -157,13 +221,8 @@ impl Precedence {
                 namespace: namespace.to_owned(),
                 checks: Vec::new(),
             };
-            while arrived_at.elapsed() < MAX_TIME {
-                let changed = self.changed.notified();
-                let Some(ends_at) = self.blocked_until(&commit, ops) else {
-                    break;
-                };
-                let _ = timeout_at(ends_at.min(arrived_at + MAX_TIME), changed).await;
-            }
+            self.wait(Some(contender), &mut |it| it.is_written_by(namespace, ops))
+                .await;
             if !contender.reserve.is_zero() && ops.iter().any(|op| op.action.writes()) {
                 let own = (0..).zip(ops).filter(|(_, op)| is_in(op, namespace));
                 commit.checks = own
@@ -174,21 +233,95 @@ impl Precedence {
         })
     }
 
-    fn blocked_until(&self, commit: &Admitted, ops: &[Op]) -> Option<Instant> {
-        let now = Instant::now();
-        let writes = ops
-            .iter()
-            .filter(|op| op.action.writes() && is_in(op, &commit.namespace))
-            .take(MAX_KEYS);
-        let reservations = self.reservations.lock();
-        let blocker = reservations.iter().find(|(id, other)| {
-            **id != commit.contender.id
-                && now < other.ends_at
-                && other.age.at(now) > commit.age.at(now)
-                && other.namespace == commit.namespace
-                && writes.clone().any(|op| other.keys.get(&op.key).is_some())
-        });
-        blocker.map(|(_, other)| other.ends_at)
+    /// Whether a plain write may have to wait.
+    #[inline]
+    pub(crate) fn is_any_reserved(&self) -> bool {
+        self.is_any_reserved.load(Ordering::Relaxed)
+    }
+
+    /// Waits until a batch of the key/value API may be applied.
+    pub(crate) fn admit_batch<'a>(&'a self, batch: &'a KvBatch) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.wait(None, &mut |it| {
+                it.is_written_by(&batch.namespace, &batch.ops)
+            })
+            .await
+        })
+    }
+
+    /// Waits until Redis commands may run, by the keys that the writing ones declare.
+    pub(crate) fn admit_commands<'a>(&'a self, request: &'a CommandRequest) -> BoxFuture<'a, ()> {
+        let namespace = request
+            .namespace
+            .clone()
+            .unwrap_or_else(|| database_name(request.db));
+        let mut is_written = move |reserved: &Reservation| {
+            let keys = request
+                .commands()
+                .commands()
+                .filter_map(|(command, args)| Some((command?, args)))
+                .filter(|(command, _)| command.flags.writes)
+                .flat_map(|(command, args)| {
+                    command.key_positions(args).map(move |at| args.get(at))
+                });
+            reserved.namespace == namespace && keys.take(MAX_KEYS).any(|key| reserved.has_key(key))
+        };
+        Box::pin(async move { self.wait(None, &mut is_written).await })
+    }
+
+    /// Waits until the `SET`s of a Redis connection may be written.
+    pub(crate) fn admit_sets<'a>(&'a self, batch: &'a mut Batch) -> BoxFuture<'a, ()> {
+        let mut is_written = move |reserved: &Reservation| {
+            let Ok(namespace) = self.store.backend.namespace(&reserved.namespace) else {
+                return false;
+            };
+            let sets = batch
+                .reader()
+                .into_iter()
+                .flat_map(BatchReader::operations)
+                .flatten();
+            sets.take(MAX_KEYS)
+                .any(|set| set.namespace == namespace.id() && reserved.has_key(set.key))
+        };
+        Box::pin(async move { self.wait(None, &mut is_written).await })
+    }
+
+    /// Waits while an older transaction has a reservation that `is_written`. A plain write has no `contender`.
+    async fn wait(&self, contender: Option<Contender>, is_written: IsWritten<'_>) {
+        let arrived_at = Instant::now();
+        let age = Age(contender.map_or(PLAIN_AGE, |own| own.age), arrived_at);
+        let limit = if contender.is_some() {
+            MAX_TIME
+        } else {
+            MAX_PLAIN_WAIT
+        };
+        let deadline = arrived_at + limit.min(MAX_WAIT.try_with(Cell::take).unwrap_or(limit));
+        while Instant::now() < deadline {
+            let changed = self.changed.notified();
+            let now = Instant::now();
+            let blocked_until = self
+                .unexpired(now)
+                .iter()
+                .find(|(id, other)| {
+                    contender.is_none_or(|own| own.id != **id)
+                        && other.age.at(now) > age.at(now)
+                        && other.due_at <= deadline
+                        && is_written(other)
+                })
+                .map(|(_, other)| other.ends_at);
+            let Some(ends_at) = blocked_until else {
+                return;
+            };
+            let _ = timeout_at(ends_at.min(deadline), changed).await;
+        }
+    }
+
+    fn unexpired(&self, now: Instant) -> MutexGuard<'_, BTreeMap<u64, Reservation>> {
+        let mut reservations = self.reservations.lock();
+        reservations.retain(|_, it| now < it.ends_at);
+        self.is_any_reserved
+            .store(!reservations.is_empty(), Ordering::Relaxed);
+        reservations
     }
 
     /// Reserves the checks of a commit that has lost, and otherwise ends its reservation. A batch gets as far as its
@@ -252,9 +385,11 @@ impl Precedence {
 
     fn record(&self, call: &ReserveCall) {
         let now = Instant::now();
+        let time = Duration::from_millis(call.reserve_ms);
         let mut reservation = Reservation {
             age: Age(Duration::from_millis(call.age_ms), now),
-            ends_at: now + MAX_TIME.min(Duration::from_millis(call.reserve_ms)),
+            due_at: now + MAX_TIME.min(time / 2),
+            ends_at: now + MAX_TIME.min(time),
             namespace: call.namespace.clone(),
             keys: SpanMap::default(),
         };
@@ -269,6 +404,8 @@ impl Precedence {
         {
             reservations.remove(&youngest);
         }
+        self.is_any_reserved
+            .store(!reservations.is_empty(), Ordering::Relaxed);
         drop(reservations);
         self.changed.notify_waiters();
     }

@@ -25,7 +25,7 @@ use crate::http::route::{ShardRoute, Target, not_found};
 use crate::http::{
     HttpFrontend, Reply, RequestHandler, admin, batch, cluster, coding, command, console,
     discard_body, empty, json, key_of, kv, openapi, permissions, problem, range, rate, routing,
-    shards, text_page, users, watch,
+    shards, text_page, transaction, users, watch,
 };
 use crate::net::timeouts::Activity;
 use crate::telemetry::health;
@@ -182,6 +182,10 @@ impl RequestHandler {
         }
         if let Some(is_misrouted) = is_misrouted {
             *is_misrouted = routing::is_misrouted(&handler.service, &parts.headers);
+        }
+        if transaction::has_headers(&parts.headers) {
+            let work = Box::pin(handler.dispatch(parts, target, body, running));
+            return transaction::run(&parts.headers, work).await;
         }
         handler.dispatch(parts, target, body, running).await
     }

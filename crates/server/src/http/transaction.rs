@@ -1,10 +1,15 @@
-//! The header with which a batch names the transaction that it commits.
+//! The headers that decide which of two writers [goes first](firn_service::precedence).
 
 use std::time::Duration;
 
-use firn_service::precedence::Contender;
+use firn_api::code::Code;
+use firn_replica::transport::BoxFuture;
+use firn_service::error::Result;
+use firn_service::precedence::{Contender, with_max_wait};
 use http::HeaderMap;
+use tokio::time::Instant;
 
+const KV_MAX_WAIT: &str = "kv-max-wait";
 const KV_TRANSACTION: &str = "kv-transaction";
 const HEXADECIMAL: u32 = 16;
 
@@ -21,4 +26,29 @@ pub(super) fn contender_of(request: &HeaderMap) -> Option<Contender> {
         age: Duration::from_millis(fields.next()?.parse().ok()?),
         reserve: Duration::from_millis(fields.next()?.parse().ok()?),
     })
+}
+
+/// Whether a request must [`run`] here. Comparing its few names is cheaper than two lookups.
+pub(super) fn has_headers(request: &HeaderMap) -> bool {
+    request
+        .keys()
+        .any(|name| matches!(name.as_str(), KV_TRANSACTION | KV_MAX_WAIT))
+}
+
+fn max_wait_of(request: &HeaderMap) -> Option<Duration> {
+    let text = request.get(KV_MAX_WAIT)?.to_str().ok()?;
+    text.parse().ok().map(Duration::from_millis)
+}
+
+/// Does the work of a request as its headers say.
+pub(super) async fn run<T>(request: &HeaderMap, work: BoxFuture<'_, Result<T>>) -> Result<T> {
+    let started_at = Instant::now();
+    let done = with_max_wait(max_wait_of(request).unwrap_or(Duration::MAX), work).await;
+    let has_lost = done
+        .as_ref()
+        .is_err_and(|error| error.code == Code::ConditionFailed);
+    if has_lost && let Some(contender) = contender_of(request) {
+        contender.let_writes_finish(started_at.elapsed()).await;
+    }
+    done
 }

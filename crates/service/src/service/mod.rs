@@ -195,6 +195,7 @@ impl Core {
     }
 
     /// Orders the transactions of clients that conflict.
+    #[inline]
     pub fn precedence(&self) -> &Precedence {
         &self.inner.precedence
     }

@@ -13,6 +13,7 @@ mod lost_replies;
 mod mover;
 mod notifications;
 mod ops;
+mod precedence;
 mod redis;
 mod repair;
 mod scans;

@@ -58,6 +58,9 @@ impl Service {
         durability: Durability,
         key: Option<IdempotencyKey>,
     ) -> Result<BatchWritten> {
+        if self.precedence().is_any_reserved() {
+            self.precedence().admit_batch(&batch).await;
+        }
         let durability = self.store().effective_durability(durability);
         let namespaces = self.validate(&batch).await?;
         let notify_flags = self.redis().notify_flags();

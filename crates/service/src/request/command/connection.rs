@@ -39,6 +39,15 @@ impl ConnectionContext {
         self.service = service;
     }
 
+    /// Like [`Context::try_write_plain`], unless a client's transaction may have to go first.
+    #[inline]
+    pub fn try_write_plain(&mut self) -> Option<Result<Receipt>> {
+        if self.service.precedence().is_any_reserved() {
+            return None;
+        }
+        self.context.try_write_plain()
+    }
+
     /// Writes the plain batch to the owners of its keys. The receipt has a log index only without shards, and versions
     /// only if one shard has written the batch.
     ///
@@ -47,6 +56,9 @@ impl ConnectionContext {
     pub async fn write_plain(&mut self) -> Result<Receipt> {
         let store = self.service.store();
         let kept = &mut self.context.connection.plain.batch;
+        if self.service.precedence().is_any_reserved() {
+            self.service.precedence().admit_sets(kept).await;
+        }
         if !store.is_sharded() {
             let executor = store.executor();
             executor.reservations.admit(kept, None).await;

@@ -37,6 +37,9 @@ impl Service {
         request: &Arc<CommandRequest>,
         unblock: &Unblock,
     ) -> Result<CommandResponse, CommandError> {
+        if self.precedence().is_any_reserved() {
+            self.precedence().admit_commands(request).await;
+        }
         if let Some(at) = position_of_drop(request) {
             return self.execute_up_to_drop(request, at, unblock).await;
         }
