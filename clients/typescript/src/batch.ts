@@ -28,7 +28,7 @@ export interface WriteOptions {
 
 interface Sending extends WriteOptions {
   isUrgent?: boolean;
-  claim?: string;
+  headers?: Record<string, string>;
 }
 
 interface BatchReply {
@@ -127,7 +127,7 @@ export class Batch {
   async send(transport: Transport, path: string, how: Sending): Promise<BatchResults> {
     if (this.ops.length === 0) return { versions: [], results: [] };
     const request = post(`${path}/batch`, { ops: this.ops }, how.isUrgent);
-    if (how.claim) request.headers = { ...request.headers, 'kv-transaction': how.claim };
+    if (how.headers) request.headers = { ...request.headers, ...how.headers };
     const isReadOnly = this.ops.every(({ op }) => READS.includes(op));
     try {
       const reply: BatchReply = await (isReadOnly

@@ -25,10 +25,17 @@ export class Client {
 
   /** A client of another namespace, with the same settings. */
   namespace(name: string): Client {
-    const client = new Client(this.transport.session.addresses);
-    client.transport = this.transport;
-    client.path = pathOf(name);
-    return client;
+    return Client.derive(this.transport, pathOf(name));
+  }
+
+  /**
+   * A client whose calls, watches and mirrors end with the reason of the signal, once that is aborted. A write that may
+   * have been sent ends with `OutcomeUnknown`. A lock that was taken stays held.
+   */
+  withSignal(signal: AbortSignal): Client {
+    if (typeof signal?.throwIfAborted !== 'function') throw new TypeError('withSignal takes an AbortSignal');
+    const earlier = this.transport.signal;
+    return Client.derive(this.transport.withSignal(earlier ? AbortSignal.any([earlier, signal]) : signal), this.path);
   }
 
   /** Creates a namespace, unless it exists. */
@@ -68,7 +75,7 @@ export class Client {
     return batch.send(this.transport, this.path, options);
   }
 
-  /** Iterates over one snapshot. Throws `snapshot_expired` if its node stops, or if one entry takes over 50 s. */
+  /** Iterates over one snapshot. Throws `snapshot_expired` if its node stops, or if one entry takes an hour. */
   range(options: IterationOptions = {}): AsyncGenerator<Entry, void> {
     return iterate(this.transport, this.path, options);
   }
@@ -112,6 +119,13 @@ export class Client {
   async mirror(bounds: Bounds = {}): Promise<Mirror> {
     checkOptions(bounds, BOUNDS);
     return Mirror.open(this.transport, this.path, bounds);
+  }
+
+  private static derive(transport: Transport, path: string): Client {
+    const client = new Client(transport.session.addresses);
+    client.transport = transport;
+    client.path = path;
+    return client;
   }
 }
 

@@ -6,7 +6,7 @@
  */
 
 import { Batch, checkCondition, duration, type PutOptions } from './batch.js';
-import { ConditionFailed, hasCode, OutcomeUnknown } from './errors.js';
+import { ConditionFailed, FirnError, hasCode, OutcomeUnknown } from './errors.js';
 import type { Exchange } from './exchange.js';
 import { post, type Request, type Transport } from './transport.js';
 import { Entry, type EntryBody, entryOf, fromBinary, Json, type Key, toBinary, toBytes, type Value } from './values.js';
@@ -15,6 +15,9 @@ import { Entry, type EntryBody, entryOf, fromBinary, Json, type Key, toBinary, t
 const LONGEST_KEY_IN_PATH = 1024;
 const LARGE_VALUE_BYTES = 4096;
 const MOST_BYTES_PER_CHARACTER = 3;
+/** In a batch or a `multiGet`, these errors name their operation. */
+const ERRORS_OF_A_KEY = ['key_too_large', 'permission_denied', 'wrong_type'];
+const ERRORS_OF_A_PUT = ['condition_failed', 'invalid_argument', 'namespace_not_found', 'value_too_large'];
 const ETAG = /^(?:W\/)?"(\d+)"$/;
 
 export interface Source {
@@ -34,6 +37,7 @@ export async function get(transport: Transport, path: string, key: Key, source: 
       if (entry) return entry;
     } catch (error) {
       if (hasCode(error, ['not_found'])) return undefined;
+      addIndex(error, ERRORS_OF_A_KEY);
       throw error;
     }
   }
@@ -76,9 +80,8 @@ export async function put(
     const version = (await transport.write<Exchange>(request, idempotencyKey)).header('kv-version');
     if (version) return Number(version);
   } catch (error) {
-    if (!(error instanceof ConditionFailed)) throw error;
-    if (error.problem) error.problem.index = 0;
-    throw error.about(toBytes(key));
+    addIndex(error, [...ERRORS_OF_A_KEY, ...ERRORS_OF_A_PUT]);
+    throw error instanceof ConditionFailed ? error.about(toBytes(key)) : error;
   }
   throw new OutcomeUnknown('outcome_unknown', 'the response has no KV-Version: check the address and any proxy');
 }
@@ -96,13 +99,17 @@ function largePut(path: string, key: Key, value: Value, { ttlMs, ...condition }:
   if (ifAbsent) headers['if-none-match'] = '*';
   if (ifExists) headers['if-match'] = '*';
   if (ifVersion !== undefined) {
-    if (!Number.isInteger(ifVersion) || ifVersion < 1) return undefined;
+    if (!Number.isSafeInteger(ifVersion) || ifVersion < 1) return undefined;
     headers['if-match'] = `"${ifVersion}"`;
   }
   if (value instanceof Json) target += '&type=json';
   if (ttlMs !== undefined) target += `&ttl=${duration(ttlMs)}`;
   // The caller may reuse its buffer.
   return { method: 'PUT', target, headers, body: body === value ? new Uint8Array(body) : body, isRaw: true };
+}
+
+function addIndex(error: unknown, codes: string[]): void {
+  if (error instanceof FirnError && error.problem && codes.includes(error.code)) error.problem.index ??= 0;
 }
 
 function targetOf(path: string, binaryKey: string): string | undefined {

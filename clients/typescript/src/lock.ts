@@ -90,13 +90,14 @@ export class Lock {
         try {
           const lease = new Lease(ttlMs);
           const { versions } = await batch.send(transport, path, { isUrgent: true });
-          return await new Lock(transport, path, key, holder, lease, versions[0] ?? 0).begin(options);
+          const lock = new Lock(transport.withSignal(undefined), path, key, holder, lease, versions[0] ?? 0);
+          return await lock.begin(options);
         } catch (error) {
           if (!(error instanceof ConditionFailed)) throw error;
         }
       }
       if (backoff.timeLeftMs() === 0) throw new FirnError('lock_busy', `another holder has the lock ${key}`);
-      await backoff.wait();
+      await backoff.wait(transport.signal);
     }
   }
 

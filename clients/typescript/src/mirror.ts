@@ -3,6 +3,8 @@
  *
  * Keys expire by the store's time, which a heartbeat reports once all earlier writes were delivered. So a copy that is
  * cut off keeps its keys, which may have been renewed, and says that it is out of date.
+ *
+ * An older server reports no time, and sends no heartbeats between changes. There, a busy range is read again.
  */
 
 import type { Bounds } from './bounds.js';
@@ -15,6 +17,9 @@ import { Entry, type Key, toBinary } from './values.js';
 import { eventOf, type Line, Watch, type WatchEvent } from './watch.js';
 
 const CURRENT_MS = 3000;
+const READ_AGAIN_MS = 2000;
+/** Reading again takes at most this share of the time. */
+const READ_SHARE = 0.1;
 const SWEEP_INTERVAL_MS = 500;
 /** Our clock may run this much faster than the store's. */
 const CLOCK_RATIO = 17 / 16;
@@ -48,10 +53,11 @@ export class Mirror {
   private watch: Watch | undefined;
   private lag: Lag | undefined;
   private confirmed = { at: new Stopwatch(), forMs: 0 };
+  private readAgainAfterMs = READ_AGAIN_MS;
   private sweptAtMs = 0;
   private revision = 0;
   private seen = { revision: 0, isCurrent: false };
-  private error: unknown;
+  private failure: { error: unknown } | undefined;
   private isClosed = false;
 
   private constructor(
@@ -92,7 +98,7 @@ export class Mirror {
     const time = new Backoff(timeoutMs);
     const { seen } = this;
     while (!this.isClosed) {
-      if (this.error) throw this.error;
+      if (this.failure) throw this.failure.error;
       const currentForMs = this.currentForMs();
       const isCurrent = currentForMs > 0;
       if (this.revision !== seen.revision || isCurrent !== seen.isCurrent) {
@@ -120,22 +126,24 @@ export class Mirror {
     }
     this.watch = Watch.withTime(this.transport, this.path, { ...this.bounds, token: watchToken });
     this.confirmed = { at: started, forMs: CURRENT_MS };
+    this.readAgainAfterMs = Math.max(READ_AGAIN_MS, started.elapsedMs() / READ_SHARE);
   }
 
   private async follow(): Promise<void> {
     const backoff = new Backoff(Infinity);
-    while (!this.isClosed && !this.error) {
+    const { signal } = this.transport;
+    while (!this.isClosed && !this.failure) {
       try {
         await (this.watch ? this.takeLine(this.watch) : this.read());
         this.news.notify();
       } catch (error) {
         // The watch resumes at the line that has failed.
         this.watch?.disconnect();
-        if (!(error instanceof FirnError) || hasCode(error, FATAL)) this.error = error;
+        if (signal?.aborted || !(error instanceof FirnError) || hasCode(error, FATAL)) this.failure = { error };
         if (hasCode(error, ['namespace_not_found'])) this.clear();
         if (hasCode(error, READ_AGAIN)) this.watch = undefined;
         this.news.notify();
-        await backoff.wait();
+        await backoff.wait(signal);
       }
     }
   }
@@ -143,6 +151,11 @@ export class Mirror {
   private async takeLine(watch: Watch): Promise<void> {
     const line = await watch.advance({ hasBegun: true });
     const event = eventOf(line);
+    if (event && !watch.hasTime && this.confirmed.at.elapsedMs() > this.readAgainAfterMs) {
+      watch.close();
+      this.watch = undefined;
+      return;
+    }
     if (event) this.batch.push({ event, entry: await this.entryAfter(event, line) });
     watch.movePast(line);
     if (event?.more) return;
@@ -150,8 +163,8 @@ export class Mirror {
     if (line.time_ms !== undefined) {
       if (!this.lag || this.lag.connection !== watch.exchange) this.lag = new Lag(watch.exchange);
       this.confirm(line.time_ms, this.lag.measure(line.time_ms));
-    } else if (!watch.hasTime && watch.unreachableShards.length === 0) {
-      // An older server does not report its time.
+    } else if (line.progress !== undefined && !watch.hasTime && watch.unreachableShards.length === 0) {
+      // An older server reports progress only when it has no change left to send.
       this.confirm(Date.now(), 0);
     }
   }
@@ -213,6 +226,6 @@ export class Mirror {
   }
 
   private currentForMs(): number {
-    return this.isClosed || this.error ? 0 : Math.max(0, this.confirmed.forMs - this.confirmed.at.elapsedMs());
+    return this.isClosed || this.failure ? 0 : Math.max(0, this.confirmed.forMs - this.confirmed.at.elapsedMs());
   }
 }

@@ -71,6 +71,14 @@ export function nodeWire(base: string): Wire | undefined {
   return wires.get(base);
 }
 
+/**
+ * Whether the global `fetch` is not that of Node.js, as with tracing or mocks. Only its source can tell, since it may
+ * have been replaced before this module was loaded.
+ */
+export function hasOwnFetch(): boolean {
+  return !Function.prototype.toString.call(fetch).includes('internal/deps/undici');
+}
+
 /** Whether the program or its environment has given `fetch` a proxy, certificates or a mock, which must then apply. */
 export function hasOwnDispatcher(): boolean {
   const runtime = globalThis as Runtime;

@@ -9,6 +9,8 @@ import { checkOptions, Entry, type EntryBody } from './values.js';
 const PAGE_ENTRIES = 1000;
 /** The server ends a snapshot after 60 seconds without a request. */
 const KEEP_ALIVE_MS = 10_000;
+/** A forgotten iterator lets go of its snapshot after this time, or when it is collected. */
+const LONGEST_IDLE_MS = 3_600_000;
 const OPTIONS = [...BOUNDS, 'reverse', 'keysOnly', 'limit', 'page'];
 
 export interface RangeOptions extends Bounds {
@@ -60,7 +62,8 @@ class Pages {
   private left: number;
   private cursor: string | null = null;
   private snapshot: string | undefined;
-  private requestedAt = 0;
+  private usedAt = 0;
+  private timer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(
     private readonly transport: Transport,
@@ -77,25 +80,50 @@ class Pages {
   }
 
   async next(): Promise<Page> {
+    this.usedAt = performance.now();
     const page = await this.readPage();
     this.cursor = page.next_cursor;
     this.snapshot = page.snapshot;
     this.left -= page.entries.length;
     this.isDone = this.cursor === null || this.left <= 0;
+    if (this.timer === undefined) this.startTimer();
     return page;
   }
 
-  /** Whether `keepAlive` is due. There is no timer, so that a forgotten iterator holds nothing for long. */
+  /** Whether `keepAlive` is due. The timer alone would not do: a busy event loop may never run it. */
   isIdle(): boolean {
-    return this.snapshot !== undefined && !this.isDone && performance.now() - this.requestedAt >= KEEP_ALIVE_MS;
+    return this.needsSnapshot() && performance.now() - this.usedAt >= KEEP_ALIVE_MS;
   }
 
   keepAlive(): Promise<void> {
-    return this.transport.hint(this.request('snapshot=true&count_only=true&limit=1'));
+    this.usedAt = performance.now();
+    return this.renew();
   }
 
   async close(): Promise<void> {
+    clearTimeout(this.timer);
     if (this.snapshot !== undefined) await freeSnapshot(this.transport, this.snapshot);
+  }
+
+  private needsSnapshot(): boolean {
+    return this.snapshot !== undefined && !this.isDone && !this.transport.signal?.aborted;
+  }
+
+  /** It keeps neither the iterator nor the process alive. */
+  private startTimer(): void {
+    if (!this.needsSnapshot()) return;
+    const pages = new WeakRef(this);
+    this.timer = setTimeout(() => pages.deref()?.onTimer(), KEEP_ALIVE_MS);
+    (this.timer as { unref?(): void }).unref?.();
+  }
+
+  private onTimer(): void {
+    if (this.isIdle()) void this.renew();
+    if (performance.now() - this.usedAt < LONGEST_IDLE_MS) this.startTimer();
+  }
+
+  private renew(): Promise<void> {
+    return this.transport.hint(this.request('snapshot=true&count_only=true&limit=1'));
   }
 
   private async readPage(): Promise<Page> {
@@ -115,7 +143,6 @@ class Pages {
   }
 
   private request(query: string): Request {
-    this.requestedAt = performance.now();
     // The cursor contains a key, which may be too long for a URL.
     const headers = this.cursor ? { 'kv-cursor': this.cursor } : undefined;
     const isUrgent = this.reading.isUrgent || this.snapshot !== undefined;
@@ -135,6 +162,7 @@ export async function* iterate(transport: Transport, path: string, options: Iter
     while (!pages.isDone) {
       for (const body of (await pages.next()).entries) {
         if (pages.isIdle()) await pages.keepAlive();
+        transport.signal?.throwIfAborted();
         yield new Entry(body);
       }
     }

@@ -1,7 +1,7 @@
 /** The settings of a client, and what its calls share. */
 
 import { Exchange, type Timer } from './exchange.js';
-import { hasOwnDispatcher, nodeWire } from './node.js';
+import { hasOwnDispatcher, hasOwnFetch, nodeWire } from './node.js';
 import { Budget, Route } from './retry.js';
 import { Prober } from './silence.js';
 import { Slots } from './slots.js';
@@ -91,7 +91,7 @@ function wireOf(base: string, settings: Settings): Wire {
   if (settings.fetch) return fetchWire(base, settings.fetch);
   const direct = nodeWire(base);
   const fetching = fetchWire(base, fetch);
-  if (!direct) return fetching;
+  if (!direct || hasOwnFetch()) return fetching;
   return {
     base,
     send: (message, listener) => (hasOwnDispatcher() ? fetching : direct).send(message, listener),

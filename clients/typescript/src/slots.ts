@@ -10,11 +10,11 @@ class Queue {
   private front: Notifier[] = [];
   private back: Notifier[] = [];
 
-  async wait(timeoutMs: number, moreMs: () => number): Promise<boolean> {
+  async wait(timeoutMs: number, moreMs: () => number, signal?: AbortSignal): Promise<boolean> {
     const turn = new Notifier();
     this.back.push(turn);
-    for (let leftMs = timeoutMs; leftMs > 0; leftMs = moreMs()) {
-      if (await turn.wait(leftMs)) return true;
+    for (let leftMs = timeoutMs; leftMs > 0 && !signal?.aborted; leftMs = moreMs()) {
+      if (await turn.wait(leftMs, signal)) return true;
     }
     return false;
   }
@@ -47,9 +47,9 @@ export class Slots {
   }
 
   /** After the timeout, the caller keeps its place for as long as `moreMs` grants any time. */
-  acquire(timeoutMs: number, isUrgent = false, moreMs = () => 0): Promise<boolean> {
+  acquire(timeoutMs: number, isUrgent = false, moreMs = () => 0, signal?: AbortSignal): Promise<boolean> {
     if (this.tryAcquire()) return Promise.resolve(true);
-    return (isUrgent ? this.urgent : this.ordinary).wait(timeoutMs, moreMs);
+    return (isUrgent ? this.urgent : this.ordinary).wait(timeoutMs, moreMs, signal);
   }
 
   release(): void {

@@ -1,4 +1,6 @@
-/** Clocks, pauses and waits. */
+/** Clocks, pauses and waits. An aborted signal ends each of them like its timeout. */
+
+import { onAbort } from './abort.js';
 
 const SHORTEST_PAUSE_MS = 10;
 const LONGEST_PAUSE_MS = 1000;
@@ -14,8 +16,8 @@ export class Stopwatch {
   }
 }
 
-export function sleep(ms: number): Promise<void> {
-  return new Promise((resolve) => setTimeout(resolve, ms));
+export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  await new Notifier().wait(ms, signal);
 }
 
 export function pauseAfter(failingMs: number): number {
@@ -33,10 +35,10 @@ export class Backoff {
   }
 
   /** Returns whether there is time for another attempt. */
-  async wait(): Promise<boolean> {
+  async wait(signal?: AbortSignal): Promise<boolean> {
     const pauseMs = pauseAfter(performance.now() - this.start);
     const leftMs = this.timeLeftMs();
-    await sleep(Math.min(pauseMs, leftMs));
+    await sleep(Math.min(pauseMs, leftMs), signal);
     return pauseMs < leftMs;
   }
 }
@@ -53,14 +55,17 @@ export class Notifier {
   }
 
   /** Returns false after the timeout. */
-  wait(timeoutMs: number): Promise<boolean> {
+  wait(timeoutMs: number, signal?: AbortSignal): Promise<boolean> {
+    if (signal?.aborted) return Promise.resolve(false);
     return new Promise((resolve) => {
       const wake = (isNotified: boolean) => {
         clearTimeout(timer);
+        ignoreAbort?.();
         this.waiters.delete(wake);
         resolve(isNotified);
       };
       const timer = setTimeout(wake, Math.min(Math.ceil(timeoutMs), LONGEST_TIMER_MS), false);
+      const ignoreAbort = signal && onAbort(signal, () => wake(false));
       this.waiters.add(wake);
     });
   }

@@ -3,7 +3,7 @@
  *
  * A run without writes that loses a conflict is repeated on a snapshot, where it cannot lose. One with writes is not,
  * since a snapshot would only lengthen its race. It waits for its turn among the client's other transactions. During
- * that turn, it asks the store to hold back the younger transactions of other clients.
+ * that turn, it asks the store to hold back younger writers.
  */
 
 import { ConditionFailed, hasCode } from './errors.js';
@@ -18,8 +18,8 @@ const LONGEST_PAUSE_MS = 50;
 const RUNS_PER_TICKET = 4;
 const RESERVING_AGE_MS = 100;
 const RESERVATION_MARGIN_MS = 250;
-/** The store may hold a commit with a claim for 5 seconds. A timeout meanwhile would leave its outcome unknown. */
-const LEAST_CLAIMING_TIMEOUT_MS = 10_000;
+/** A lock could expire while its commit waits for a transaction. */
+const NO_WAIT = { 'kv-max-wait': '0' };
 const NEEDS_SNAPSHOT = ['condition_failed', 'limit_exceeded', 'body_too_large'];
 
 export class Runs {
@@ -47,6 +47,7 @@ export class Runs {
   async finish<T>(work: (transaction: Transaction) => T | Promise<T>): Promise<T> {
     try {
       for (;;) {
+        this.transport.signal?.throwIfAborted();
         const isUrgent = this.count > 0 || !this.options.takesTurns;
         const run = new Transaction(this.transport, this.path, { at: this.snapshot, isUrgent });
         this.count++;
@@ -79,7 +80,7 @@ export class Runs {
     const mustYield = ticket && !this.ticket && !this.isLate() && this.turns.wouldDisturb(ticket);
     try {
       if (!mustYield) {
-        await run.commit(this.time, ticket && this.claim());
+        await run.commit(this.time, ticket ? this.claim() : NO_WAIT);
         return true;
       }
     } catch (error) {
@@ -93,17 +94,16 @@ export class Runs {
     }
     this.replaceTicket(ticket);
     if (!mustYield) await this.pause();
-    if (ticket) await this.turns.wait(ticket, this.time.timeLeftMs() / 2);
+    if (ticket) await this.turns.wait(ticket, this.time.timeLeftMs() / 2, this.transport.signal);
     return false;
   }
 
-  /** The header `KV-Transaction`. Only a run that would be repeated at once reserves its keys. */
-  private claim(): string | undefined {
-    if (this.transport.timeoutMs < LEAST_CLAIMING_TIMEOUT_MS) return undefined;
+  /** Only a run that would be repeated at once reserves its keys. */
+  private claim(): Record<string, string> {
     const ageMs = Math.floor(performance.now() - this.beganAt);
     const runMs = Math.floor(performance.now() - this.startedAt);
     const reserves = this.spareRuns > 0 && ageMs >= RESERVING_AGE_MS;
-    return `${this.id},${ageMs},${reserves ? 2 * runMs + RESERVATION_MARGIN_MS : 0}`;
+    return { 'kv-transaction': `${this.id},${ageMs},${reserves ? 2 * runMs + RESERVATION_MARGIN_MS : 0}` };
   }
 
   private async openSnapshot(): Promise<boolean> {

@@ -107,12 +107,12 @@ export class Transaction {
   }
 
   /** @internal Throws `ConditionFailed` after a conflict. */
-  async commit(time: Backoff, claim?: string): Promise<void> {
+  async commit(time: Backoff, headers: Record<string, string>): Promise<void> {
     // One read comes from one snapshot.
     if (!this.hasWrites() && (this.source.at || this.reads.size + this.ranges.length <= 1)) return;
     for (;;) {
       try {
-        await this.batch().send(this.transport, this.path, { isUrgent: true, claim });
+        await this.batch().send(this.transport, this.path, { isUrgent: true, headers });
         return;
       } catch (error) {
         if (!(error instanceof ConditionFailed && error.key && (await this.followRenewal(error.key)))) throw error;

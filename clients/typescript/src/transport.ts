@@ -6,6 +6,7 @@
  * a query parameter: a server that knows no keys refuses that, but would ignore the header.
  */
 
+import { onAbort } from './abort.js';
 import { FirnError, hasCode, OutcomeUnknown } from './errors.js';
 import { hasTimedOut } from './exchange.js';
 import { Attempts, IN_DOUBT } from './retry.js';
@@ -24,6 +25,8 @@ const REPEAT_LIMIT_MS = 120_000;
 const KEYLESS_PERIOD_MS = 10_000;
 /** A call that has waited for this share of its time is not sent. Its outcome would probably be unknown. */
 const QUEUE_SHARE = 0.95;
+/** How long the store may hold a write in favour of an older transaction, unless `KV-Max-Wait` allows less. */
+const SERVER_MAX_WAIT_MS = 5_000;
 
 const KEY_REFUSED = ['unknown_parameter', 'unsupported'];
 const STORED_RESULTS = ['condition_failed', 'wrong_type', 'invalid_argument'];
@@ -51,9 +54,14 @@ export class Transport {
     readonly timeoutMs = session.timeoutMs,
     /** The renewal of a lock waits for no other call, and leaves a silent node before this TTL ends. */
     readonly renewal?: { ttlMs: number },
+    readonly signal?: AbortSignal,
   ) {
     const wantedMs = Math.min(session.timeoutMs / 3, (renewal?.ttlMs ?? Infinity) / 6);
     this.silenceLimitMs = Math.max(SHORTEST_SILENCE_LIMIT_MS, Math.min(wantedMs, LONGEST_SILENCE_LIMIT_MS));
+  }
+
+  withSignal(signal: AbortSignal | undefined): Transport {
+    return new Transport(this.session, this.timeoutMs, this.renewal, signal);
   }
 
   /** Sends a request that is safe to repeat. */
@@ -70,9 +78,9 @@ export class Transport {
     });
   }
 
-  /** Makes one short attempt of a request that may fail. */
+  /** Makes one short attempt of a request that may fail. It can clean up after a cancelled call. */
   async hint(request: Request): Promise<void> {
-    const call = new Call(this, request, HINT_TIMEOUT_MS, false);
+    const call = new Call(this.withSignal(undefined), request, HINT_TIMEOUT_MS, false);
     await call.run(() => call.send(request, { isRepeatable: false })).catch(() => undefined);
   }
 
@@ -81,6 +89,9 @@ export class Transport {
     const { route } = this.session;
     const key = ownKey === undefined ? crypto.randomUUID() : encodeKey(ownKey);
     const separator = request.target.includes('?') ? '&' : '?';
+    if (this.timeoutMs / 2 < SERVER_MAX_WAIT_MS) {
+      request.headers = { 'kv-max-wait': String(Math.floor(this.timeoutMs / 2)), ...request.headers };
+    }
     const keyed = { ...request, target: `${request.target}${separator}idempotency_key=${key}` };
     const call = new Call(this, request, this.timeoutMs);
     return call.run(async () => {
@@ -139,12 +150,16 @@ class Call {
   async run<T>(work: () => Promise<T>): Promise<T> {
     this.hasSlot = this.slots.tryAcquire() || (await this.acquire());
     if (!this.hasSlot) {
+      this.transport.signal?.throwIfAborted();
       const detail = 'all connections were busy until the timeout, and nothing was sent';
       throw new FirnError('unreachable', `${detail}: make fewer calls at once, or raise timeoutMs or connections`);
     }
     this.attempts.address = this.session.route.current;
     try {
       return await work();
+    } catch (error) {
+      if (!(error instanceof OutcomeUnknown)) this.transport.signal?.throwIfAborted();
+      throw error;
     } finally {
       this.release();
     }
@@ -153,10 +168,13 @@ class Call {
   /** Makes one attempt. */
   async send<T>(request: Request, { isRepeatable }: { isRepeatable: boolean }): Promise<T> {
     const { session, attempts } = this;
+    const { signal } = this.transport;
+    if (signal?.aborted) throw new FirnError('cancelled', 'the call was cancelled');
     this.sentAt = performance.now();
     session.lastAttempt++;
     const silence = new Silence(session.probers[attempts.address], session.lastAttempt, attempts, isRepeatable);
     const exchange = session.send(attempts.address, request, silence, session.lastAttempt);
+    const ignoreAbort = signal && onAbort(signal, () => exchange.close());
     try {
       await exchange.finish();
       session.budget.reward();
@@ -167,6 +185,7 @@ class Call {
       if (hasTimedOut(error)) session.wires[attempts.address].closeIdle?.();
       throw error;
     } finally {
+      ignoreAbort?.();
       silence.stop();
       if (exchange.status) session.route.hasHadReply = true;
     }
@@ -174,6 +193,8 @@ class Call {
 
   /** Returns whether another attempt may help. */
   async prepareRetry(error: unknown): Promise<boolean> {
+    const { signal } = this.transport;
+    if (signal?.aborted) return false;
     const pauseMs = this.attempts.planRetry(error, performance.now() - this.sentAt);
     if (pauseMs === undefined) return false;
     // A load balancer may choose a frozen node twice, and a doubled limit would use up the TTL.
@@ -181,7 +202,7 @@ class Call {
     if (pauseMs > 0) {
       // Let calls to other keys pass, and those that will free a snapshot.
       if (hasCode(error, ONLY_SOME_KEYS) || this.request.opensSnapshot) this.release();
-      await sleep(pauseMs);
+      await sleep(pauseMs, signal);
     }
     this.hasSlot ||= await this.acquire();
     return this.hasSlot && this.attempts.timeLeftMs() > 0;
@@ -191,7 +212,8 @@ class Call {
     const queuedAt = performance.now();
     const excuseWait = () => this.isPatient && this.attempts.excuseWait(queuedAt);
     const limitMs = () => this.attempts.timeLeftMs() * QUEUE_SHARE;
-    const hasSlot = await this.slots.acquire(limitMs(), this.isUrgent, () => (excuseWait() ? limitMs() : 0));
+    const moreMs = () => (excuseWait() ? limitMs() : 0);
+    const hasSlot = await this.slots.acquire(limitMs(), this.isUrgent, moreMs, this.transport.signal);
     excuseWait();
     return hasSlot;
   }

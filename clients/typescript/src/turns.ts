@@ -59,10 +59,10 @@ export class Turns {
     }
   }
 
-  async wait(ticket: Ticket, timeoutMs: number): Promise<void> {
+  async wait(ticket: Ticket, timeoutMs: number, signal?: AbortSignal): Promise<void> {
     const time = new Backoff(timeoutMs);
     for (let earlier = this.earlierRival(ticket); earlier; earlier = this.earlierRival(ticket)) {
-      if (!(await earlier.left.wait(time.timeLeftMs()))) return;
+      if (!(await earlier.left.wait(time.timeLeftMs(), signal))) return;
     }
   }
 

@@ -1,5 +1,6 @@
 /** A watch that resumes. Its token always stands directly after the last event that it has returned. */
 
+import { onAbort } from './abort.js';
 import { type Bounds, filterOf } from './bounds.js';
 import { errorOf, FirnError, type Problem } from './errors.js';
 import { type Exchange, fixedTimer } from './exchange.js';
@@ -72,6 +73,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
   private address: number;
   private readonly headers: Record<string, string> = {};
   private isClosed = false;
+  private ignoreAbort: (() => void) | undefined;
   /** Overlapping calls of `next` take turns. */
   private previous: Promise<unknown> = Promise.resolve();
 
@@ -115,7 +117,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
   /** Also ends a loop that waits for an event. */
   close(): void {
     this.isClosed = true;
-    this.exchange?.close();
+    this.disconnect();
   }
 
   private async nextEvent(): Promise<IteratorResult<WatchEvent, undefined>> {
@@ -131,19 +133,22 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
   /** @internal Connects if necessary. Once the watch has begun, also reads a line. */
   async advance({ hasBegun }: { hasBegun: boolean }): Promise<Line> {
     let attempts: Attempts | undefined;
+    const { signal } = this.transport;
     while (!this.isClosed) {
+      signal?.throwIfAborted();
       try {
         const exchange = this.exchange ?? (await this.connect());
         return hasBegun ? await this.readLine(exchange) : {};
       } catch (error) {
         this.disconnect();
         if (this.isClosed) break;
+        signal?.throwIfAborted();
         attempts ??= new Attempts(this.transport.session.route, undefined, this.transport.timeoutMs, SILENCE_LIMIT_MS);
         attempts.address = this.address;
         const pauseMs = attempts.planRetry(error);
         this.address = attempts.address;
         if (pauseMs === undefined) throw error;
-        await sleep(pauseMs);
+        await sleep(pauseMs, signal);
       }
     }
     return {};
@@ -158,18 +163,20 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
 
   /** @internal */
   disconnect(): void {
+    this.ignoreAbort?.();
     this.exchange?.close();
     this.exchange = undefined;
   }
 
   /** Opens a connection of its own, and takes no slot: watches must not starve the calls. */
   private async connect(): Promise<Exchange> {
-    const { session } = this.transport;
+    const { session, signal } = this.transport;
     let target = this.target;
     if (this.token) target += `&${/^\d+$/.test(this.token) ? 'from' : 'token'}=${encodeURIComponent(this.token)}`;
     const message = { method: 'GET', target, headers: this.headers, isAlone: true };
     const exchange = session.send(this.address, message, fixedTimer(SILENCE_LIMIT_MS));
     this.exchange = exchange;
+    this.ignoreAbort = signal && onAbort(signal, () => this.disconnect());
     await exchange.open();
     session.route.hasHadReply = true;
     this.hasTime = exchange.header('preference-applied')?.includes('time') ?? false;

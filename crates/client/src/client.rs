@@ -155,10 +155,13 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Sets the timeout of each call, including retries. Default: 30 s.
+    /// Sets the timeout of each call, including retries and the wait for a connection.
+    ///
+    /// Default: 30 s, and up to 5 minutes of waiting while other calls get answers.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.settings.deadline = deadline;
+        self.settings.is_patient = false;
         self
     }
 
@@ -318,6 +321,8 @@ impl Client {
             address: address.into(),
             settings: RetrySettings {
                 deadline: Duration::from_secs(30),
+                is_patient: true,
+                gives_way: true,
                 retries: None,
                 repeat_writes: false,
                 idempotency_keys: true,
@@ -360,6 +365,7 @@ impl Client {
     pub fn deadline(&self, deadline: Duration) -> Self {
         let mut client = self.clone();
         client.transport.settings.deadline = deadline;
+        client.transport.settings.is_patient = false;
         client
     }
 
@@ -402,6 +408,7 @@ impl Client {
     pub(crate) fn without_retries(&self) -> Self {
         let mut client = self.following_up();
         client.transport.settings.deadline /= 3;
+        client.transport.settings.is_patient = false;
         client.transport.settings.retries = Some(0);
         client
     }

@@ -222,6 +222,7 @@ impl Holder {
     fn new(client: &Client, key: Vec<u8>, id: String, lease: Lease) -> Self {
         let mut client = client.following_up();
         client.queue = None;
+        client.transport.settings.gives_way = false;
         Self {
             client,
             key,

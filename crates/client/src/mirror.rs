@@ -4,6 +4,8 @@
 //!
 //! 1. **Readers see all of a batch or none of it,** and a new read replaces all entries at once.
 //! 2. **Keys expire by the time that the watch reports,** so a copy that is cut off or behind loses none.
+//! 3. **A change does not show that the copy is current.** An older server sends no heartbeats between changes, so
+//!    there a busy range is read again.
 
 mod copy;
 
@@ -27,6 +29,10 @@ use crate::watch::{Change, STRING_TYPE, Step, TypedEvent, Watch};
 
 /// A copy that may lack older writes than this is out of date.
 const MAX_AGE: Duration = Duration::from_secs(3);
+/// How long a copy goes without a confirmation from an older server, before it is read again.
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// Those reads take at most one part in so many of the time.
+const READ_TIME_DIVISOR: u32 = 10;
 /// The store's time may be slower than this machine's by one part in so many.
 const DRIFT_DIVISOR: u32 = 16;
 
@@ -123,11 +129,12 @@ impl Client {
             confirmation: Confirmation::now(),
             failure: None,
         });
-        let follower = Follower {
+        let mut follower = Follower {
             client: self.clone(),
             options,
             state: sender,
             first_failed_at: None,
+            read_again_after: READ_AGAIN_AFTER,
         };
         let watch = follower.read().await?;
         let revision = state.borrow().revision;
@@ -202,6 +209,7 @@ struct Follower {
     options: ScanOptions,
     state: watch::Sender<State>,
     first_failed_at: Option<Instant>,
+    read_again_after: Duration,
 }
 
 impl Follower {
@@ -231,7 +239,7 @@ impl Follower {
     }
 
     /// Replaces the copy, and returns the watch that continues it.
-    async fn read(&self) -> Result<Watch> {
+    async fn read(&mut self) -> Result<Watch> {
         let confirmation = Confirmation::now();
         let snapshot = self
             .client
@@ -247,6 +255,7 @@ impl Follower {
             };
             copy.apply(Update::Key(found.key, Some(entry)));
         }
+        self.read_again_after = READ_AGAIN_AFTER.max(confirmation.age() * READ_TIME_DIVISOR);
         let has_changed = self.state.borrow().copy != copy;
         self.state.send_modify(|state| {
             std::mem::swap(&mut state.copy, &mut copy);
@@ -264,6 +273,12 @@ impl Follower {
                     .send_modify(|state| state.confirmation.time_ms = None);
                 continue;
             };
+            let age = self.state.borrow().confirmation.age();
+            if event.is_some() && !watch.gets_time() && age > self.read_again_after {
+                watch = self.read().await?;
+                batch.clear();
+                continue;
+            }
             if let Some(typed) = event {
                 let ends_batch = !typed.event.more;
                 batch.push(self.update_of(typed).await?);

@@ -21,7 +21,7 @@ pub struct Snapshot {
 
 impl Client {
     /// Iterates over one snapshot of a range, page by page. Dropping the scan frees the snapshot. If its node stops, or
-    /// no entry is taken for 50 seconds, [`Scan::next`] fails with `snapshot_expired`.
+    /// no entry is taken for an hour, [`Scan::next`] fails with `snapshot_expired`.
     ///
     /// ```
     /// # use firn_client::ScanOptions;

@@ -16,17 +16,20 @@ use firn_api::http::{
 };
 use http::Method;
 use serde::Deserialize;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
+use crate::held_snapshot::HeldSnapshot;
 use crate::lines::Lines;
 use crate::routes::RouteKey;
+use crate::task::Task;
 use crate::transport::ApiRequest;
 
 /// A scan that is in use renews its snapshot after this time. A node keeps an unused one for a minute.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-use crate::held_snapshot::HeldSnapshot;
+/// How often it is renewed while the caller works on one entry: for an hour. A forgotten scan then lets go of it.
+const MAX_IDLE_RENEWALS: u32 = 360;
 
 /// Options of a scan. The default scans all keys in ascending order.
 #[derive(Clone, Debug, Default)]
@@ -145,7 +148,8 @@ pub struct Scan {
     /// Whether all pages come from one snapshot.
     holds_snapshot: bool,
     held: Option<HeldSnapshot>,
-    /// When the last page or renewal was requested.
+    _renewer: Option<Task>,
+    /// When [`Scan::next`] last requested a page or a renewal.
     requested_at: Instant,
     wants_watch_token: bool,
     watch_token: Option<String>,
@@ -171,6 +175,7 @@ impl Scan {
             last_key: None,
             holds_snapshot: false,
             held: None,
+            _renewer: None,
             requested_at: Instant::now(),
             wants_watch_token: true,
             watch_token: None,
@@ -397,12 +402,37 @@ impl Scan {
     }
 
     /// Keeps the snapshot alive by counting one entry of it. If it is gone, the next page says so.
-    async fn renew(&mut self) {
-        self.requested_at = Instant::now();
+    fn renewal(&self) -> ApiRequest {
         let mut query = self.query();
         query.add("count_only", Some("true".into()));
-        let call = self.request(query, Some(1), true);
-        let _ = self.client.without_retries().transport.call(call).await;
+        self.request(query, Some(1), true)
+    }
+
+    /// The task alone would not do: a busy loop may never let it run.
+    async fn renew(&mut self) {
+        self.requested_at = Instant::now();
+        self.restart_renewer();
+        let _ = self
+            .client
+            .without_retries()
+            .transport
+            .call(self.renewal())
+            .await;
+    }
+
+    fn restart_renewer(&mut self) {
+        self._renewer = None;
+        if self.held.is_none() {
+            return;
+        }
+        let transport = self.client.without_retries().transport;
+        let call = self.renewal();
+        self._renewer = Some(Task(tokio::spawn(async move {
+            for _ in 0..MAX_IDLE_RENEWALS {
+                sleep(RENEWAL_INTERVAL).await;
+                let _ = transport.call(call.clone()).await;
+            }
+        })));
     }
 
     async fn next_page(&self) -> Result<Page> {
@@ -463,6 +493,7 @@ impl Scan {
         }
         self.cursor = page.next_cursor;
         self.page = page.entries.into_iter();
+        self.restart_renewer();
         Ok(())
     }
 }

@@ -87,6 +87,8 @@ struct Shared {
     key_support: KeySupport,
     /// Whether an address has ever responded. Until then, they may all be wrong.
     has_had_response: AtomicBool,
+    /// When a call last got its result.
+    answered_at: Mutex<Instant>,
 }
 
 /// An HTTP request.
@@ -208,6 +210,7 @@ impl Transport {
             budget: Mutex::new(Budget::new(Instant::now())),
             key_support: KeySupport::default(),
             has_had_response: AtomicBool::default(),
+            answered_at: Mutex::new(Instant::now()),
         };
         Ok(Self {
             shared: Arc::new(shared),

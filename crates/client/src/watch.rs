@@ -309,6 +309,11 @@ impl Watch {
         self
     }
 
+    /// Whether the server of the last line reports its time.
+    pub(crate) fn gets_time(&self) -> bool {
+        self.gets_time
+    }
+
     /// Reads one line, or deals with one failure.
     pub(crate) async fn step(&mut self) -> Result<Step> {
         self.time_ms = None;
@@ -412,8 +417,9 @@ impl Watch {
             });
         }
         self.time_ms = sharded.time_ms;
+        // An older server reports progress only when it has no change left to send.
         let seems_current =
-            self.has_first_line && !line.more && sharded.unreachable_shards.is_empty();
+            self.has_first_line && line.progress.is_some() && sharded.unreachable_shards.is_empty();
         if self.wants_time && !self.gets_time && seems_current {
             self.time_ms = Some(Stopwatch::start().unix_ms());
         }

@@ -54,6 +54,14 @@ async function reach(mirror, names, isCurrent = true) {
   }
 }
 
+/** A request that is under way would take a step of the next test. A read can explain only one of these puts. */
+async function waitForWatch(mirror) {
+  for (const value of '12') {
+    await db.put('last', value);
+    while (mirror.get('last')?.text() !== value) assert.ok(await mirror.changed(60_000));
+  }
+}
+
 beforeEach(async () => {
   await db.deleteRange({ all: true });
   await db.batch(new Batch().put('a', '0').put('b', '0').put('c', '0'));
@@ -92,6 +100,23 @@ for (const [wire, settings] of Object.entries({ 'node:http': {}, fetch: { fetch 
       if (++probes === 5) calls[0].end('{"count":1}');
     });
     assert.deepEqual([await new Client([address, address], settings).count(), calls.length], [1, 1]);
+  });
+
+  test(`${wire}: a signal ends calls, and frees their slots and connections`, async (context) => {
+    const closings = [];
+    const controller = new AbortController();
+    const address = await serve(context, (request, response) => {
+      if (request.url.includes('count_only') || request.url === '/livez') return response.end('{"count":1}');
+      if (closings.push(once(response, 'close')) === 3) controller.abort('stop');
+    });
+    const client = new Client(address, { ...settings, connections: 2 });
+    const bound = client.withSignal(controller.signal).namespace('other');
+    const calls = [bound.put('a', '1'), bound.get('a'), bound.watch(), ...times(20, () => bound.delete('a'))];
+    const [sent, ...others] = (await Promise.allSettled(calls)).map(({ reason }) => reason);
+    assert.ok(sent instanceof OutcomeUnknown);
+    assert.deepEqual(new Set(others), new Set(['stop']));
+    await Promise.all(closings);
+    assert.equal(await client.count(), 1);
   });
 
   test(`${wire}: large values travel as bytes`, async () => {
@@ -155,6 +180,38 @@ test('a global dispatcher with its own way to connect is used', async (context) 
   context.after(() => (globalThis[name] = original));
   globalThis[name] = new original.constructor({ connect });
   assert.equal(await client.count(), 3);
+});
+
+test('a replaced global fetch is used', async (context) => {
+  context.mock.method(globalThis, 'fetch', async () => new Response('{"count":7}'));
+  assert.equal(await new Client(DEAD).count(), 7);
+});
+
+test('a signal ends ranges, mirrors and waits, but no lock', async () => {
+  const controller = new AbortController();
+  const bound = db.withSignal(controller.signal).withSignal(new AbortController().signal);
+  const lock = await bound.lock('lock', { ttlMs });
+  const mirror = await bound.mirror();
+  const waiting = bound.lock('lock', { ttlMs, waitMs: Infinity });
+  const entries = bound.range({ page: 2 });
+  await entries.next();
+  controller.abort(new FirnError('lock_lost', 'as from the signal of a lock'));
+  const calls = [waiting, entries.next(), reach(mirror, 'never'), bound.transact(assert.fail), bound.delete('a')];
+  for (const { reason } of await Promise.allSettled(calls)) assert.equal(reason, controller.signal.reason);
+  await lock.release();
+  assert.equal(await keys(db.range()), 'abc');
+});
+
+test('bytes fail as JSON does', async () => {
+  const failure = (call) => call.then(assert.fail, (error) => [error.code, error.problem?.index]);
+  await fetch(`http://${SERVER}/v1/command`, { method: 'POST', body: '["SADD","set","1"]' });
+  for (const client of [db, db.namespace('missing')]) {
+    assert.deepEqual(await failure(client.get('set')), await failure(client.multiGet(['set'])));
+    for (const options of [{ ifAbsent: true }, { ifVersion: 2 ** 64 }, { ttlMs: -1 }]) {
+      const put = (length) => failure(client.put('a', 'x'.repeat(length), options));
+      assert.deepEqual(await put(5000), await put(1));
+    }
+  }
 });
 
 test('logging a client or a watch shows no credentials', async () => {
@@ -232,6 +289,22 @@ test('a slow loop keeps its snapshot alive', async (context) => {
   assert.deepEqual((await script()).map((line) => line.includes('count_only')), [false, true, false]);
 });
 
+test('a snapshot is kept alive during one entry, for an hour', async (context) => {
+  const clock = stop(context, performance);
+  clock.ms = 0;
+  context.mock.timers.enable({ apis: ['setTimeout'] });
+  const send = context.mock.fn(async () => new Response('{"entries":[{"key":"a"}],"next_cursor":"c","snapshot":"s"}'));
+  const entries = new Client(DEAD, { fetch: send }).range();
+  await entries.next();
+  for (let minute = 0; minute < 70; minute++) {
+    clock.ms += 60_000;
+    context.mock.timers.tick(10_000);
+    await new Promise(setImmediate);
+  }
+  assert.equal(send.mock.callCount(), 1 + 60);
+  await entries.return();
+});
+
 test('a reader finishes beside a writer', async () => {
   let runs = 0;
   const agree = await proxied.transact(async (tx) => {
@@ -269,12 +342,15 @@ test('a slow writer finishes beside another client', async () => {
   assert.equal((await db.get('a')).json(), added);
 });
 
-test('a commit with a short timeout is not held back', async (context) => {
-  for (const timeoutMs of [9000, 10_000]) {
-    const send = context.mock.fn(async () => new Response('{"versions":[1]}'));
-    await new Client(DEAD, { timeoutMs, fetch: send }).transact((tx) => tx.delete('a'));
-    assert.equal('kv-transaction' in send.mock.calls[0].arguments[1].headers, timeoutMs === 10_000);
-  }
+test('a write says how long it may be held', async (context) => {
+  const send = context.mock.fn(fetch);
+  const sent = () => send.mock.calls.map((call) => call.arguments[1]).findLast(({ body }) => body).headers;
+  await new Client(SERVER, { timeoutMs: 9500, fetch: send }).transact((tx) => tx.delete('a'));
+  assert.deepEqual([sent()['kv-max-wait'], 'kv-transaction' in sent()], ['4750', true]);
+  const lock = await new Client(SERVER, { fetch: send }).lock('lock', { ttlMs });
+  assert.equal(sent()['kv-max-wait'], undefined);
+  await lock.release();
+  assert.equal(sent()['kv-max-wait'], '0');
 });
 
 test('a conflict names its key', async (context) => {
@@ -365,6 +441,22 @@ test('a mirror that is cut off says so, and starts over', async (context) => {
   await script('refuse version_too_old');
   await reach(mirror, 'bcd');
   assert.match((await script())[1], /\/range\?/);
+  await waitForWatch(mirror);
+});
+
+test('a busy mirror of an older server is confirmed by reading', { timeout: 60_000 }, async (context) => {
+  const old = 'old,'.repeat(100);
+  await script(old);
+  const mirror = await proxied.mirror();
+  context.after(() => mirror.close());
+  await script(old);
+  do {
+    await db.put('d', 'busy');
+    await sleep(50, undefined, { signal: context.signal });
+  } while (!(await script(old)).some((line) => line.includes('/range?')));
+  await reach(mirror, 'abcd');
+  await script();
+  await waitForWatch(mirror);
 });
 
 test('a mirror stops without permission', async () => {

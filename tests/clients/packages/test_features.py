@@ -15,6 +15,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from firn_client import AsyncClient, Batch, Client, ConditionFailed, FirnError, Json, OutcomeUnknown
+from firn_client._http import Connection
 from firn_client._retry import Attempts, Budget, Route, pause_for
 from test_client import PROXY, SERVER, control, keys, script
 
@@ -46,6 +47,8 @@ class Handler(BaseHTTPRequestHandler):
         if self.path != "/livez":
             self.server.calls.append((self.client_address, self.headers["kv-call"]))
         self.wfile.write(self.server.answer(self))
+
+    do_DELETE = do_GET
 
 
 class Case(unittest.TestCase):
@@ -196,6 +199,19 @@ class Connections(Case):
         self.db.put("..", Json("x" * 5000), if_version=version)
         self.assertEqual(self.db.get("..").type, "json")
 
+    def test_bytes_fail_as_json_does(self):
+        def failure(call, *arguments, **options):
+            with self.assertRaises(FirnError) as raised:
+                call(*arguments, **options)
+            return raised.exception.code, raised.exception.problem.get("index")
+
+        control.post(f"http://{SERVER}/v1/command", json=["SADD", "set", "1"]).raise_for_status()
+        missing = self.db.namespace("missing")
+        for db in [self.db, missing]:
+            self.assertEqual(failure(db.get, "set"), failure(db.multi_get, ["set"]))
+            for options in [{"if_absent": True}, {"if_version": 2**64}, {"if_version": 2**64 - 1}, {"ttl": -1}]:
+                self.assertEqual(failure(db.put, "a", "x" * 5000, **options), failure(db.put, "a", "x", **options))
+
     def test_asyncio_with_tls(self):
         tls = ssl.create_default_context(cafile=os.environ["CA"])
         tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -245,6 +261,27 @@ class Ranges(Case):
             self.assertEqual(keys(entries), "bc")
         self.assertEqual(["count_only" in line for line in script()], [False, True, False])
 
+    def test_a_snapshot_is_kept_alive_during_one_entry(self):
+        page = b'{"entries":[{"key":"a"}],"next_cursor":"c","snapshot":"s"}'
+        server = self.mock(lambda _: b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(page), page))
+
+        def wait_for_renewals():
+            server.calls.clear()
+            until(lambda: len(server.calls) > 3)
+
+        async def run():
+            async with AsyncClient(server.address) as db:
+                async for _ in db.range():
+                    await asyncio.to_thread(wait_for_renewals)
+                    break
+
+        with patch("firn_client._range._KEEP_ALIVE_SECONDS", 0.05), Client(server.address) as db:
+            asyncio.run(run())
+            for _ in db.range():
+                wait_for_renewals()
+                break
+        until(lambda: not any(isinstance(thread, threading.Timer) for thread in threading.enumerate()))
+
 
 class Transactions(Case):
     def test_a_reader_finishes_beside_a_writer(self):
@@ -289,12 +326,17 @@ class Transactions(Case):
                 added += 1
         self.assertEqual((slow.result(), self.db.get("a").json()), (None, added))
 
-    def test_a_commit_with_a_short_timeout_is_not_held_back(self):
-        for timeout in [9, 10]:
-            write = patch("firn_client._transport.Transport.write", return_value={"versions": [1]})
-            with Client(SERVER, timeout=timeout) as db, write as sent:
-                db.transact(lambda tx: tx.delete("a"))
-            self.assertEqual("KV-Transaction" in sent.call_args.args[0].headers, timeout == 10)
+    def test_a_write_says_how_long_it_may_be_held(self):
+        def headers_of(work):
+            with patch.object(Connection, "request", autospec=True, side_effect=Connection.request) as request:
+                work()
+            headers = next(call.args[1].headers for call in request.call_args_list if call.args[1].method == "POST")
+            return headers.get("KV-Max-Wait"), "KV-Transaction" in headers
+
+        hurried = self.enterContext(Client(SERVER, timeout=9.5))
+        self.assertEqual(headers_of(lambda: hurried.transact(lambda tx: tx.delete("a"))), ("4750", True))
+        self.assertEqual(headers_of(lambda: self.db.delete("a")), (None, False))
+        self.assertEqual(headers_of(self.db.lock("lock", ttl=600).release), ("0", False))
 
     def test_a_conflict_names_its_key(self):
         def write(tx):
@@ -374,6 +416,12 @@ class Mirrors(Case):
         while (keys(mirror.entries()), mirror.is_current) != (names, is_current):
             self.assertTrue(mirror.changed(60))
 
+    def wait_for_watch(self, mirror):
+        """A request that is under way would take a step of the next test. A read can explain only one of these."""
+        for value in "12":
+            self.db.put("last", value)
+            until(lambda: mirror.get("last") == self.db.get("last"))
+
     def test_a_mirror_follows_changes_and_expiry(self):
         with self.db.mirror(end="y") as mirror:
             self.assertEqual(keys(mirror.entries()), "abc")
@@ -395,6 +443,17 @@ class Mirrors(Case):
             script("refuse version_too_old")
             self.reach(mirror, "bcd")
             self.assertIn("/range?", script()[1])
+            self.wait_for_watch(mirror)
+
+    def test_a_busy_mirror_of_an_older_server_is_confirmed_by_reading(self):
+        old = "old," * 100
+        script(old)
+        with self.proxied.mirror() as mirror:
+            script(old)
+            until(lambda: self.db.put("d", "busy") and any("/range?" in line for line in script(old)))
+            self.reach(mirror, "abcd")
+            script()
+            self.wait_for_watch(mirror)
 
     def test_a_mirror_stops_without_permission_or_client(self):
         script("pass,refuse permission_denied")

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `pass` | Forwards the request and its response, as for all requests after the script. |
 //! | `delay MS` | The same, after so many milliseconds. |
+//! | `old` | The same, without the header `Prefer`, which an older server ignores. |
 //! | `close` | Closes the connection, and forwards nothing. |
 //! | `refuse CODE` | Responds with that error, and forwards nothing. |
 //! | `lose` | Forwards the request, and closes the connection in place of the response. |
@@ -62,7 +63,7 @@ impl Proxy {
     }
 
     fn serve(&self, mut client: &TcpStream) -> io::Result<()> {
-        let (head, body) = read_request(client)?;
+        let (mut head, body) = read_request(client)?;
         if head[0].starts_with("POST /script ") {
             let requests = self.script(&String::from_utf8_lossy(&body));
             return respond(client, 200, &requests.join("\n"));
@@ -71,6 +72,10 @@ impl Proxy {
         let (verb, argument) = step.split_once(' ').unwrap_or((&step, ""));
         let stop_at = match verb {
             "pass" => None,
+            "old" => {
+                head.retain(|line| !line.to_lowercase().starts_with("prefer:"));
+                None
+            }
             "delay" => {
                 std::thread::sleep(Duration::from_millis(argument.parse().unwrap()));
                 None

@@ -103,13 +103,17 @@ class Batch:
         return self
 
     async def _send(
-        self, transport: Transport, path: str, own_key: str | None = None, is_urgent: bool = False, claim: str = ""
+        self,
+        transport: Transport,
+        path: str,
+        own_key: str | None = None,
+        is_urgent: bool = False,
+        headers: dict[str, str] | None = None,
     ) -> BatchResults:
         if not self._ops:
             return BatchResults([], [])
         request = post(f"{path}/batch", {"ops": self._ops}, is_urgent)
-        if claim:
-            request.headers["KV-Transaction"] = claim
+        request.headers.update(headers or {})
         try:
             if all(op["op"] in _READS for op in self._ops):
                 reply = await transport.read(request)

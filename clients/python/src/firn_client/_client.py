@@ -8,7 +8,6 @@ from urllib.parse import quote
 from . import _keys
 from ._batch import Batch, BatchResults, Condition
 from ._bounds import Bounds, query_of
-from ._errors import ConditionFailed, OutcomeUnknown
 from ._http import Request
 from ._io import AsyncIo, Io
 from ._lock import AsyncLock, take_lock
@@ -76,15 +75,7 @@ class AsyncClient:
         if request is None:
             done = await self._write(Batch().put(key, value, ttl=ttl, **condition), idempotency_key)
             return done.versions[0] or 0
-        try:
-            response = await self._transport.write(request, idempotency_key)
-        except ConditionFailed as error:
-            error.problem.setdefault("index", 0)
-            error._name(to_bytes(key))
-            raise
-        if b"kv-version" not in response.headers:
-            raise OutcomeUnknown("outcome_unknown", "the response has no KV-Version: check the address and any proxy")
-        return int(response.headers[b"kv-version"])
+        return await _keys.send_large_put(self._transport, request, key, idempotency_key)
 
     async def delete(self, key: Key, *, idempotency_key: str | None = None, **condition: Unpack[Condition]) -> None:
         await self._write(Batch().delete(key, **condition), idempotency_key)
@@ -100,7 +91,7 @@ class AsyncClient:
         return await self._write(batch, idempotency_key)
 
     async def range(self, *, snapshot: bool = True, **options: Unpack[RangeOptions]) -> AsyncGenerator[Entry, None]:
-        """Iterates over one snapshot. Raises `snapshot_expired` if its node stops, or if one entry takes over 50 s.
+        """Iterates over one snapshot. Raises `snapshot_expired` if its node stops, or if one entry takes an hour.
 
         With `snapshot=False`, each page shows its own instant, and nothing expires.
         """

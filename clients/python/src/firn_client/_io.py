@@ -6,6 +6,7 @@ import ssl
 import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from ._streams import AsyncStream, BlockingStream
@@ -85,6 +86,9 @@ class AsyncIo:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    def spawn_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(seconds, lambda: self.spawn(work()))
+
     def at_loop_end(self, close: Callable[[], None]) -> object:
         """Calls `close` when `asyncio.run` ends, or the result is dropped. Only a generator learns of both."""
 
@@ -128,6 +132,14 @@ class BlockingIo:
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         threading.Thread(target=run_blocking, args=[work], name="firn-client", daemon=True).start()
 
+    def spawn_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> threading.Timer:
+        timer = threading.Timer(seconds, lambda: run_blocking(work()))
+        timer.daemon = True
+        # No thread starts while the interpreter exits.
+        with suppress(RuntimeError):
+            timer.start()
+        return timer
+
     def at_loop_end(self, close: Callable[[], None]) -> object:
         return None
 
@@ -136,4 +148,5 @@ class BlockingIo:
 
 
 Io = AsyncIo | BlockingIo
+Scheduled = asyncio.TimerHandle | threading.Timer
 Signal = AsyncSignal | BlockingSignal

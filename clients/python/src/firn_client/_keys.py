@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from urllib.parse import quote
 
 from ._batch import Condition, duration
-from ._errors import FirnError
+from ._errors import ConditionFailed, FirnError, OutcomeUnknown
 from ._http import Request, Response, post
 from ._transport import Transport
 from ._values import Entry, Json, Key, Value, check_options, read_entry, to_base64, to_bytes
@@ -18,6 +18,10 @@ from ._values import Entry, Json, Key, Value, check_options, read_entry, to_base
 # Proxies refuse long URLs.
 _LONGEST_KEY_IN_PATH = 1024
 _LARGE_VALUE_BYTES = 4096
+# In a batch or a `multi_get`, these errors name their operation.
+_ERRORS_OF_A_KEY = {"key_too_large", "permission_denied", "wrong_type"}
+_ERRORS_OF_A_PUT = _ERRORS_OF_A_KEY | {"condition_failed", "invalid_argument", "namespace_not_found", "value_too_large"}
+_VERSIONS = range(1, 2**64)
 _ETAG = re.compile(rb'(?:W/)?"(\d+)"')
 
 
@@ -30,6 +34,8 @@ async def get(transport: Transport, path: str, key: bytes, at: str = "", is_urge
         except FirnError as error:
             if error.code == "not_found":
                 return None
+            if error.code in _ERRORS_OF_A_KEY:
+                error.problem.setdefault("index", 0)
             raise
         headers = response.headers
         # A proxy may have replaced the tag, or dropped the length that shows the value to be whole.
@@ -58,7 +64,7 @@ def large_put(path: str, key: Key, value: Value, ttl: float | None, condition: C
         headers["If-Match"] = "*"
     if "if_version" in condition:
         version = condition["if_version"]
-        if type(version) is not int or version < 1:
+        if type(version) is not int or version not in _VERSIONS:
             return None
         headers["If-Match"] = f'"{version}"'
     if isinstance(value, Json):
@@ -66,6 +72,20 @@ def large_put(path: str, key: Key, value: Value, ttl: float | None, condition: C
     if ttl is not None:
         target += f"&ttl={duration(ttl)}"
     return Request("PUT", target, body, headers, is_raw=True)
+
+
+async def send_large_put(transport: Transport, request: Request, key: Key, own_key: str | None) -> int:
+    try:
+        response = await transport.write(request, own_key)
+    except FirnError as error:
+        if error.code in _ERRORS_OF_A_PUT:
+            error.problem.setdefault("index", 0)
+        if isinstance(error, ConditionFailed):
+            error._name(to_bytes(key))
+        raise
+    if b"kv-version" not in response.headers:
+        raise OutcomeUnknown("outcome_unknown", "the response has no KV-Version: check the address and any proxy")
+    return int(response.headers[b"kv-version"])
 
 
 def _target_of(path: str, key: bytes) -> str | None:

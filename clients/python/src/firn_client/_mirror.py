@@ -2,6 +2,8 @@
 
 Keys expire by the store's time, which a heartbeat reports once all earlier writes were delivered. So a copy that is cut
 off keeps its keys, which may have been renewed, and says that it is out of date.
+
+An older server reports no time, and sends no heartbeats between changes. There, a busy range is read again.
 """
 
 import math
@@ -20,6 +22,9 @@ from ._values import Entry, Key, to_bytes
 from ._watch import AsyncWatch, Event, event_of
 
 _CURRENT_SECONDS = 3.0
+_READ_AGAIN_SECONDS = 2.0
+# Reading again takes at most this share of the time.
+_READ_SHARE = 0.1
 _SWEEP_INTERVAL_MS = 500
 # Our clock may run this much faster than the store's.
 _CLOCK_RATIO = 17 / 16
@@ -59,6 +64,7 @@ class AsyncMirror:
         self._batch: list[Event] = []
         self._lag: _Lag | None = None
         self._confirmed = (Stopwatch(), 0.0)
+        self._read_again_after = _READ_AGAIN_SECONDS
         self._revision = 0
         self._seen = (0, False)
         self._news = transport.io.signal()
@@ -125,6 +131,7 @@ class AsyncMirror:
         self._replace([entry for entry in snapshot.entries if entry.type in _TYPES])
         self._watch = AsyncWatch(self._transport, self._path, dict(self._bounds), snapshot.watch_token, wants_time=True)
         self._confirmed = (started, _CURRENT_SECONDS)
+        self._read_again_after = max(_READ_AGAIN_SECONDS, started.elapsed() / _READ_SHARE)
         self._notify()
 
     async def _run(self) -> None:
@@ -147,7 +154,9 @@ class AsyncMirror:
                     await self._read()
                     must_read = False
                 else:
-                    await self._take(await self._watch._advance(has_begun=True))
+                    line = await self._watch._advance(has_begun=True)
+                    await self._take(line)
+                    must_read = "op" in line and self._is_overdue()
             except FirnError as error:
                 if error.code in _FATAL:
                     raise
@@ -158,6 +167,10 @@ class AsyncMirror:
                 # The watch resumes at the line that has failed.
                 self._watch._disconnect()
                 await backoff.wait()
+
+    def _is_overdue(self) -> bool:
+        confirmed_at, _ = self._confirmed
+        return not self._watch._has_time and confirmed_at.elapsed() > self._read_again_after
 
     async def _take(self, line: dict[str, Any]) -> None:
         event = event_of(line)
@@ -175,8 +188,8 @@ class AsyncMirror:
                 if not self._lag or self._lag.connection is not self._watch._connection:
                     self._lag = _Lag(self._watch._connection)
                 self._confirm(line["time_ms"], self._lag.measure(line["time_ms"]))
-            elif line and not self._watch._has_time and not self._watch.unreachable_shards:
-                # An older server does not report its time.
+            elif "progress" in line and not self._watch._has_time and not self._watch.unreachable_shards:
+                # An older server reports progress only when it has no change left to send.
                 self._confirm(int(time.time() * 1000), lag=0)
         self._notify()
 

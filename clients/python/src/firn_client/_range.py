@@ -9,6 +9,7 @@ from urllib.parse import quote
 from ._bounds import Bounds, query_of
 from ._errors import FirnError
 from ._http import Request
+from ._io import Scheduled
 from ._time import Backoff
 from ._transport import Transport
 from ._values import Entry, check_options, read_entry
@@ -16,6 +17,8 @@ from ._values import Entry, check_options, read_entry
 _PAGE_ENTRIES = 1000
 # The server ends a snapshot after 60 seconds without a request.
 _KEEP_ALIVE_SECONDS = 10.0
+# A forgotten iterator lets go of its snapshot after this time.
+_LONGEST_IDLE_SECONDS = 3600.0
 
 
 class RangeOptions(Bounds, total=False):
@@ -71,30 +74,53 @@ class Pages:
         self._target = f"{path}/range?{query}&" if query else f"{path}/range?"
         self._cursor = ""
         self._snapshot: str | None = None
-        self._requested_at = 0.0
+        self._used_at = 0.0
+        self._timer: Scheduled | None = None
 
     async def next(self) -> list[Entry]:
+        self._used_at = time.monotonic()
         page = await self._read_page()
         self._cursor = page["next_cursor"] or ""
         self._snapshot = page.get("snapshot")
         self._left -= len(page["entries"])
         self.is_done = not self._cursor or self._left == 0
+        if self._timer is None:
+            self._start_timer()
         self.watch_token = page.get("watch_token", "")
         if "fingerprint" in page:
             self.fingerprints.append(page["fingerprint"])
         return [read_entry(body) for body in page["entries"]]
 
     def is_idle(self) -> bool:
-        """Whether `keep_alive` is due. There is no timer, so that a forgotten iterator holds nothing for long."""
-        is_needed = self._snapshot is not None and not self.is_done
-        return is_needed and time.monotonic() - self._requested_at >= _KEEP_ALIVE_SECONDS
+        """Whether `keep_alive` is due. The timer alone would not do: a busy event loop may never run it."""
+        return self._needs_snapshot() and time.monotonic() - self._used_at >= _KEEP_ALIVE_SECONDS
 
     async def keep_alive(self) -> None:
-        await self._transport.hint(self._request("snapshot=true&count_only=true&limit=1"))
+        self._used_at = time.monotonic()
+        await self._renew()
 
     async def close(self) -> None:
+        self.is_done = True
+        if self._timer:
+            self._timer.cancel()
         if self._snapshot is not None:
             await free_snapshot(self._transport, self._snapshot)
+
+    def _needs_snapshot(self) -> bool:
+        return self._snapshot is not None and not self.is_done
+
+    def _start_timer(self) -> None:
+        if self._needs_snapshot() and not self._transport.sessions.is_closed:
+            self._timer = self._transport.io.spawn_later(_KEEP_ALIVE_SECONDS, self._on_timer)
+
+    async def _on_timer(self) -> None:
+        if self.is_idle():
+            await self._renew()
+        if time.monotonic() - self._used_at < _LONGEST_IDLE_SECONDS:
+            self._start_timer()
+
+    async def _renew(self) -> None:
+        await self._transport.hint(self._request("snapshot=true&count_only=true&limit=1"))
 
     async def _read_page(self) -> Any:
         limit = min(self._page, self._left)
@@ -115,7 +141,6 @@ class Pages:
         return await self._transport.read(request)
 
     def _request(self, query: str) -> Request:
-        self._requested_at = time.monotonic()
         # The cursor contains a key, which may be too long for a URL.
         headers = {"KV-Cursor": self._cursor} if self._cursor else {}
         is_urgent = self._reading.is_urgent or self._snapshot is not None

@@ -2,7 +2,7 @@
 
 A run without writes that loses a conflict is repeated on a snapshot, where it cannot lose. One with writes is not,
 since a snapshot would only lengthen its race. It waits for its turn among the client's other transactions. During
-that turn, it asks the store to hold back the younger transactions of other clients.
+that turn, it asks the store to hold back younger writers.
 """
 
 import inspect
@@ -27,8 +27,8 @@ _ID_BYTES = 8
 _RUNS_PER_TICKET = 4
 _RESERVING_AGE_MS = 100
 _RESERVATION_MARGIN_MS = 250
-# The store may hold a commit with a claim for 5 seconds. A timeout meanwhile would leave its outcome unknown.
-_LEAST_CLAIMING_TIMEOUT_SECONDS = 10.0
+# A lock could expire while its commit waits for a transaction.
+_NO_WAIT = {"KV-Max-Wait": "0"}
 _NEEDS_SNAPSHOT = {"condition_failed", "limit_exceeded", "body_too_large"}
 
 
@@ -93,7 +93,7 @@ class Runs(Generic[T]):
             await self._queue(ticket, pauses=False)
             return False
         try:
-            await run._commit(self._time_left, self._claim() if ticket else "")
+            await run._commit(self._time_left, self._claim() if ticket else _NO_WAIT)
             return True
         except FirnError as error:
             if not run._writes and error.code in _NEEDS_SNAPSHOT and await self._open_snapshot():
@@ -111,16 +111,14 @@ class Runs(Generic[T]):
             await self._pause()
         return False
 
-    def _claim(self) -> str:
-        """The header `KV-Transaction`. Only a run that would be repeated at once reserves its keys."""
-        if self._transport.timeout < _LEAST_CLAIMING_TIMEOUT_SECONDS:
-            return ""
+    def _claim(self) -> dict[str, str]:
+        """Only a run that would be repeated at once reserves its keys."""
         now = time.monotonic()
         age_ms = int((now - self._began_at) * 1000)
         reserve_ms = 0
         if self._spare_runs and age_ms >= _RESERVING_AGE_MS:
             reserve_ms = 2 * int((now - self._started_at) * 1000) + _RESERVATION_MARGIN_MS
-        return f"{self._id},{age_ms},{reserve_ms}"
+        return {"KV-Transaction": f"{self._id},{age_ms},{reserve_ms}"}
 
     async def _open_snapshot(self) -> bool:
         # The first one is granted after the timeout too, so that a slow function finishes.

@@ -105,14 +105,14 @@ class AsyncTransaction:
         ranges: list[Bounds] = [snapshot._options for snapshot in self._ranges]
         return Ticket(self._path, set(self._reads), ranges, set(self._writes), self._transport.io.signal())
 
-    async def _commit(self, time_left: Callable[[], float], claim: str) -> None:
+    async def _commit(self, time_left: Callable[[], float], headers: dict[str, str]) -> None:
         """Raises `ConditionFailed` after a conflict."""
         # One read comes from one snapshot.
         if not self._writes and (self._at or len(self._reads) + len(self._ranges) <= 1):
             return
         while True:
             try:
-                await self._batch()._send(self._transport, self._path, is_urgent=True, claim=claim)
+                await self._batch()._send(self._transport, self._path, is_urgent=True, headers=headers)
                 return
             except ConditionFailed as error:
                 if not await self._follow_renewal(error.key):

@@ -41,6 +41,8 @@ _HINT_TIMEOUT = 1.0
 _REPEAT_LIMIT = 120.0
 # How long writes go without a key after the store has refused one. It may be upgraded meanwhile.
 _KEYLESS_PERIOD = 10.0
+# How long the store may hold a write in favour of an older transaction, unless `KV-Max-Wait` allows less.
+_SERVER_MAX_WAIT = 5.0
 
 _KEY_REFUSED = {"unknown_parameter", "unsupported"}
 _STORED_RESULTS = {"condition_failed", "wrong_type", "invalid_argument"}
@@ -99,6 +101,8 @@ class Transport:
         """Sends a request so that it is applied at most once. It never goes without the caller's own key."""
         key = os.urandom(_RANDOM_KEY_BYTES).hex() if own_key is None else _encode_key(own_key)
         separator = "&" if "?" in request.target else "?"
+        if self.timeout / 2 < _SERVER_MAX_WAIT:
+            request.headers.setdefault("KV-Max-Wait", str(int(self.timeout / 2 * 1000)))
         keyed = replace(request, target=f"{request.target}{separator}idempotency_key={key}")
         async with _Call(self, request, self.timeout, self.is_patient) as call:
             had_key = has_key = own_key is not None or time.monotonic() >= self.route.keyless_until

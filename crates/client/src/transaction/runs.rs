@@ -26,8 +26,6 @@ use crate::transaction::{State, Transaction};
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// A ticket serves so many runs. One that loses to plain writes must not hold up the queue for ever.
 const RUNS_PER_TICKET: u32 = 4;
-/// The server may hold a commit for half this time, in favour of an older transaction.
-const MIN_DEADLINE_TO_GIVE_WAY: Duration = Duration::from_secs(10);
 /// A younger transaction reserves nothing, since that costs a message to each node.
 const MIN_RESERVING_AGE: Duration = Duration::from_millis(100);
 /// A reservation lasts for twice the time of the function, and this much for the commit.
@@ -190,8 +188,7 @@ impl<'a> Runs<'a> {
 
     async fn send(&self, state: &State, function_time: Duration) -> Result<()> {
         let mut call = self.client.request_of(state.to_batch(), None)?;
-        let can_give_way = self.client.transport.settings.deadline >= MIN_DEADLINE_TO_GIVE_WAY;
-        if can_give_way && self.client.queue.is_some() && !state.writes.is_empty() {
+        if self.client.queue.is_some() && !state.writes.is_empty() {
             let age = self.started_at.elapsed();
             let mut reserve = Duration::ZERO;
             if self.keeps_ticket() && age >= MIN_RESERVING_AGE {

@@ -10,6 +10,7 @@
 //! 4. A key that the caller has chosen is never left out.
 //! 5. A call has a slot during each attempt. It mostly keeps it in between, so that few calls meet an outage.
 
+use std::pin::pin;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -44,12 +45,21 @@ const NO_LEADER_RETRY_LIMIT: Duration = Duration::from_secs(5);
 const REPEAT_LIMIT: Duration = Duration::from_millis(IDEMPOTENCY_WINDOW_MS / 5);
 /// How long writes go without a key after the store has refused one. It may be upgraded meanwhile.
 const KEYLESS_PERIOD: Duration = Duration::from_secs(10);
+/// The most time in the queue that does not count against the default deadline.
+const MAX_EXCUSED_WAIT: Duration = Duration::from_secs(300);
+/// How long the server may hold a write in favour of an older transaction, unless [`KV_MAX_WAIT`] allows less.
+const SERVER_MAX_WAIT: Duration = Duration::from_secs(5);
+const KV_MAX_WAIT: &str = "kv-max-wait";
 
 /// The builder's settings for retries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetrySettings {
     /// The timeout of a call, and the idle timeout of a streamed range.
     pub(crate) deadline: Duration,
+    /// Whether the deadline is the default, which stands still in a queue that moves.
+    pub(crate) is_patient: bool,
+    /// Whether writes may wait for older transactions. Those of a lock may not, or it could expire.
+    pub(crate) gives_way: bool,
     /// `None` unless the caller has set a limit.
     pub(crate) retries: Option<u32>,
     /// Repeat unconditional writes even without an idempotency key.
@@ -121,6 +131,8 @@ struct Attempts<'a> {
     /// The error of the call, if no further attempt begins.
     last_error: Option<Error>,
     started_at: Instant,
+    /// The time in the queue that does not count against the deadline.
+    excused: Duration,
     attempted_at: Instant,
     /// The error of an earlier attempt whose write may have been applied.
     in_doubt: Option<Error>,
@@ -147,6 +159,15 @@ impl<'a> Attempts<'a> {
             let separator = if call.target.contains('?') { '&' } else { '?' };
             call.target += &format!("{separator}idempotency_key={key}");
         }
+        let max_wait = if settings.gives_way {
+            settings.deadline / 2
+        } else {
+            Duration::ZERO
+        };
+        if call.takes_idempotency_key && max_wait < SERVER_MAX_WAIT {
+            call.headers
+                .push((KV_MAX_WAIT, max_wait.as_millis().to_string()));
+        }
         let now = Instant::now();
         Self {
             transport,
@@ -164,6 +185,7 @@ impl<'a> Attempts<'a> {
             first_failed_at: None,
             last_error: None,
             started_at: now,
+            excused: Duration::ZERO,
             attempted_at: now,
             in_doubt: None,
         }
@@ -173,6 +195,7 @@ impl<'a> Attempts<'a> {
         self.transport
             .settings
             .deadline
+            .saturating_add(self.excused)
             .saturating_sub(self.started_at.elapsed())
     }
 
@@ -192,22 +215,40 @@ impl<'a> Attempts<'a> {
         self.call.unconditional_write && self.transport.settings.repeat_writes
     }
 
+    /// Returns `None` if too little time is left. The call keeps its place while its deadline moves.
+    async fn take_slot(&mut self, priority: Priority) -> Option<SemaphorePermit<'a>> {
+        let Transport {
+            shared, settings, ..
+        } = self.transport;
+        let queued_at = Instant::now();
+        let excused_earlier = self.excused;
+        let mut take = pin!(shared.slots.take(priority));
+        loop {
+            let limit = self
+                .time_left()
+                .saturating_sub(settings.deadline / LAST_START_DIVISOR);
+            let taken = timeout(limit, &mut take).await;
+            let excused_before = self.excused;
+            if settings.is_patient {
+                let moved_for = locked(&shared.answered_at).saturating_duration_since(queued_at);
+                self.excused = MAX_EXCUSED_WAIT.min(excused_earlier + moved_for);
+            }
+            if taken.is_ok() || self.excused <= excused_before {
+                return taken.ok().flatten();
+            }
+        }
+    }
+
     async fn wait_for_slot(&mut self) -> Result<()> {
         if self.slot.is_some() {
             return Ok(());
         }
-        let Transport {
-            shared, settings, ..
-        } = self.transport;
-        let limit = self
-            .time_left()
-            .saturating_sub(settings.deadline / LAST_START_DIVISOR);
-        let mut priority = settings.priority;
+        let mut priority = self.transport.settings.priority;
         if self.in_doubt.is_some() {
             // Behind a burst, it could become too old to be repeated.
             priority = priority.max(Priority::FollowUp);
         }
-        let Ok(Some(slot)) = timeout(limit, shared.slots.take(priority)).await else {
+        let Some(slot) = self.take_slot(priority).await else {
             let detail = "earlier calls have used all connections until the timeout, and nothing was sent; make fewer \
                           calls at once, or raise the deadline or Builder::connections";
             let unsent = || Error::new(ErrorKind::Unreachable, detail);
@@ -316,6 +357,7 @@ impl<'a> Attempts<'a> {
     fn choose_next_attempt(&mut self, failed: &AttemptError) -> Option<Duration> {
         let remedy = self.remedy(failed);
         if remedy == Remedy::Nothing {
+            self.transport.record_answer();
             return None;
         }
         let failing_for = self
@@ -386,6 +428,10 @@ impl<'a> Attempts<'a> {
 }
 
 impl Transport {
+    fn record_answer(&self) {
+        *locked(&self.shared.answered_at) = Instant::now();
+    }
+
     /// Sends a request and reads its response, with retries where they are safe.
     pub(crate) async fn call(&self, call: ApiRequest) -> Result<ApiResponse> {
         let mut attempts = Attempts::new(self, call);
@@ -404,6 +450,7 @@ impl Transport {
                         self.shared.key_support.record_refusal();
                     }
                     locked(&self.shared.budget).record_success();
+                    self.record_answer();
                     return Ok(response);
                 }
                 Err(failed) => sleep(attempts.record_failure(failed)?).await,
@@ -500,6 +547,72 @@ mod tests {
         };
         assert!(retried(Code::Overloaded) < 1_500);
         assert_eq!(retried(Code::NoLeader), 2_000);
+    }
+
+    #[test]
+    fn a_renewal_needs_no_budget_and_grows_no_more_patient() {
+        let mut client = crate::Client::connect("127.0.0.1:1").unwrap();
+        for (priority, factor) in [(Priority::New, 2), (Priority::Urgent, 1)] {
+            client.transport.settings.priority = priority;
+            let mut attempts = write_of(&client);
+            attempts.attempted_at -= MAX_SILENCE_LIMIT;
+            attempts.record_failure(attempts.deadline_error()).unwrap();
+            assert_eq!(attempts.silence_limit, MAX_SILENCE_LIMIT * factor);
+        }
+        for _ in 0..2_000 {
+            write_of(&client)
+                .record_failure(refusal(Code::Overloaded))
+                .unwrap();
+        }
+    }
+
+    #[test]
+    fn a_write_may_be_held_for_half_its_deadline() {
+        let mut client = crate::Client::connect("127.0.0.1:1").unwrap();
+        assert_eq!(write_of(&client).call.headers, []);
+        let hurried = client.deadline(Duration::from_secs(1));
+        assert_eq!(
+            write_of(&hurried).call.headers,
+            [(KV_MAX_WAIT, "500".into())]
+        );
+        client.transport.settings.gives_way = false;
+        assert_eq!(write_of(&client).call.headers, [(KV_MAX_WAIT, "0".into())]);
+    }
+
+    /// Queues 60 calls of 7 seconds each, and counts those that get their turn.
+    async fn count_served(client: &crate::Client, is_answered: bool) -> usize {
+        let mut calls = tokio::task::JoinSet::new();
+        for _ in 0..60 {
+            let client = client.clone();
+            calls.spawn(async move {
+                let mut attempts = write_of(&client);
+                attempts.wait_for_slot().await.ok()?;
+                sleep(Duration::from_secs(7)).await;
+                if is_answered {
+                    attempts
+                        .record_failure(
+                            Error::api(firn_api::http::Problem::new(Code::NotFound, "")).into(),
+                        )
+                        .unwrap_err();
+                }
+                Some(())
+            });
+        }
+        calls.join_all().await.into_iter().flatten().count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_queue_that_moves_uses_up_only_a_chosen_deadline() {
+        let client = crate::Client::builder("127.0.0.1:1")
+            .connections(1)
+            .build()
+            .unwrap();
+        assert_eq!(count_served(&client, true).await, 47);
+        assert_eq!(count_served(&client, false).await, 5);
+        assert_eq!(
+            count_served(&client.deadline(Duration::from_secs(30)), true).await,
+            5
+        );
     }
 
     #[tokio::test]

@@ -133,3 +133,29 @@ fn more_ranges_than_a_node_has_snapshots_all_finish() {
         assert_eq!(ranges.join_all().await, [2; 1_000]);
     });
 }
+
+#[test]
+fn a_lock_does_not_queue_behind_a_burst() {
+    let Setup { server, .. } = &Setup::with_keys("");
+    let client = Client::builder(&server.address)
+        .connections(1)
+        .build()
+        .unwrap();
+    // On one thread, calls queue in the order in which they begin.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    runtime.block_on(async {
+        let mut burst = JoinSet::new();
+        for _ in 0..100 {
+            let client = client.clone();
+            burst.spawn(async move { client.get("a").await });
+        }
+        let lock = client.lock("lock", HOUR, Duration::ZERO).await.unwrap();
+        lock.extend(HOUR).await.unwrap();
+        lock.release().await.unwrap();
+        let finished = std::iter::from_fn(|| burst.try_join_next()).count();
+        assert!(finished < 50, "{finished} calls went first");
+    });
+}

@@ -76,8 +76,12 @@ fn a_slow_loop_renews_its_snapshot() {
     };
     let mut range = connect(&[&proxy.address]).range(options);
     range.next().unwrap().unwrap();
-    sleep(Duration::from_secs(10));
-    proxy.script("");
+    until("nothing renews it during one entry", || {
+        proxy
+            .script("")
+            .into_iter()
+            .find(|line| line.contains("count_only"))
+    });
     range.next().unwrap().unwrap();
     assert!(proxy.script("")[0].contains("count_only=true&limit=1&snapshot=true"));
     assert_eq!(keys(range.map(Result::unwrap)), "c");

@@ -7,14 +7,15 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_client::blocking::Transaction;
 use firn_client::{Batch, Error, ErrorKind, ScanOptions};
-use firn_testkit::wait::until;
+use firn_testkit::wait::{TIMEOUT, until};
 
 use super::{HOUR, Setup, connect};
 
 #[test]
 fn a_reader_finishes_on_a_snapshot_even_if_it_hides_the_loss_of_one() {
     let Setup { db, proxy, .. } = &Setup::with_keys("ab");
-    for (script, expected_runs) in [("", 2), ("refuse snapshot_expired", 3)] {
+    // The refusal comes first, or it could go to the late release of an earlier snapshot.
+    for (script, expected_runs) in [("refuse snapshot_expired", 3), ("", 2)] {
         let mut runs = 0;
         let report = |tx: &Transaction| {
             runs += 1;
@@ -59,6 +60,38 @@ fn a_slow_writer_is_not_starved_by_fast_ones() {
         fast.into_iter().map(|thread| thread.join().unwrap()).sum()
     });
     assert_eq!(db.get("n").unwrap().unwrap().value, (fast + 2).to_string());
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn a_slow_writer_is_not_starved_by_plain_writes_or_a_short_deadline() {
+    let Setup { db, server, .. } = &Setup::with_keys("n");
+    let other = connect(&[&server.address]).deadline(Duration::from_secs(9));
+    let copy = |tx: &Transaction| {
+        tx.put("n", tx.get("n")?.unwrap().value);
+        Ok::<_, Error>(())
+    };
+    let rivals: [&dyn Fn() -> bool; 3] = [
+        &|| other.put("n", "1").is_ok(),
+        &|| other.command(&["INCR", "n"]).is_ok(),
+        &|| other.transact(copy).is_ok(),
+    ];
+    for rival in rivals {
+        scope(|threads| {
+            let slow = threads.spawn(|| {
+                db.deadline(TIMEOUT).transact(|tx| {
+                    copy(tx)?;
+                    sleep(Duration::from_millis(300));
+                    Ok::<_, Error>(())
+                })
+            });
+            let mut has_written = false;
+            while !slow.is_finished() || !has_written {
+                has_written |= rival();
+            }
+            slow.join().unwrap().unwrap();
+        });
+    }
 }
 
 #[test]

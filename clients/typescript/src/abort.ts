@@ -1,0 +1,14 @@
+/** Cancellation. Thousands of calls may share a signal, which warns of more than ten listeners. So it gets one. */
+
+const listeners = new WeakMap<AbortSignal, Set<() => void>>();
+
+/** Calls `stop` if the signal is aborted later. Returns a function that undoes this. */
+export function onAbort(signal: AbortSignal, stop: () => void): () => void {
+  const stops = listeners.get(signal) ?? new Set();
+  if (!listeners.has(signal)) {
+    listeners.set(signal, stops);
+    signal.addEventListener('abort', () => stops.forEach((each) => each()));
+  }
+  stops.add(stop);
+  return () => stops.delete(stop);
+}
