@@ -9,7 +9,7 @@ use firn_redis::request::Delivery;
 use firn_redis::{CommandList, CommandRequest, CommandResponse, Watched, wire};
 use firn_replica::wire::{Reader, Wire};
 use firn_service::Core;
-use firn_shard::watch::token::Token;
+use firn_shard::watch::token::{PartialToken, Token};
 use firn_store::access::{Caller, Grant};
 use firn_store::dedup::Slots;
 use firn_store::error::Error;
@@ -118,6 +118,7 @@ pub fn relay(data: &[u8]) {
 /// Decodes the input as the text of a watch token, and as the body of one with a valid checksum.
 pub fn watch_token(data: &[u8]) {
     let _ = Token::decode(&String::from_utf8_lossy(data));
+    let _ = PartialToken::decode(&String::from_utf8_lossy(data));
     if let Some(token) = Token::from_bytes(data)
         && let Ok(decoded) = Token::decode(&token.encode())
     {
