@@ -54,6 +54,8 @@ const SMALL_BUFFER: usize = 2 << 10;
 const MAX_SHORT_READ_BYTES: usize = 16 << 10;
 /// Other connections of the thread get a turn after this many commands.
 const COMMANDS_PER_TURN: usize = 1_024;
+/// A short scan counts as this many further commands.
+const COMMANDS_PER_SCAN: usize = 128;
 /// Maximum number of bytes reserved for one read.
 const MAX_READ_BYTES: usize = 1 << 20;
 /// Input buffers larger than this many bytes count against `limits.inflight_bytes`.
@@ -253,6 +255,9 @@ impl Connection {
             }
             self.has_command = false;
             commands_left -= 1;
+            if std::mem::take(&mut self.session.has_scanned) {
+                commands_left = commands_left.saturating_sub(COMMANDS_PER_SCAN);
+            }
             if self.session.may_block && has_used_slice() {
                 commands_left = 0;
             }

@@ -126,6 +126,8 @@ pub struct Session {
     pub(crate) refused: Refused,
     /// For how many more responses its `GET`s go shard by shard.
     multi_get_backoff: usize,
+    /// Whether the last command was a scan on the event loop.
+    pub(crate) has_scanned: bool,
     /// Whether the server is a node of a cluster.
     pub(crate) is_node: bool,
     /// The other nodes' answers to the last events, which must arrive before the replies are sent.
@@ -327,6 +329,7 @@ impl Session {
             request: Request::default(),
             refused: Refused::default(),
             multi_get_backoff: 0,
+            has_scanned: false,
             relayed: None,
             current: CurrentCommand::default(),
             multi: Multi::default(),
@@ -750,6 +753,7 @@ impl Session {
             && matches!(command.group, "generic" | "firn")
         {
             let reply_at = self.out.bytes.len();
+            self.has_scanned = true;
             match try_inline(|| self.run_row(command, args)) {
                 Err(_) | Ok(Err(Stop::Command(CommandError::Wait(Wait::Disk)))) => {
                     self.out.bytes.truncate(reply_at)

@@ -11,6 +11,7 @@
 //! 2. **Time and memory are bounded,** whatever clients claim.
 //! 3. **A writer waits only for a commit that is due within its own limit.**
 //! 4. **Without reservations, a plain write reads one flag.**
+//! 5. **A user reserves only keys that it may write.**
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ use firn_shard::Shards;
 use firn_shard::rpc::Rpc;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::Store;
+use firn_store::access::{Caller, Right, Scope};
 use firn_store::backend::batch::Batch;
 use firn_store::error::{Error, Result};
 use firn_store::range::span_of;
@@ -189,6 +191,15 @@ fn checked_span(op: &Op) -> Option<Span> {
     }
 }
 
+fn may_write(scope: &Scope, span: &Span) -> bool {
+    if *span == Span::of_key(&span.start) {
+        return scope.need(Right::Write, &span.start).is_ok();
+    }
+    scope
+        .need_range(Right::Write, &span.start, span.end.as_deref())
+        .is_ok()
+}
+
 fn is_in(op: &Op, namespace: &str) -> bool {
     op.namespace.as_deref().is_none_or(|own| own == namespace)
 }
@@ -209,6 +220,7 @@ impl Precedence {
     /// [`with_max_wait`], or the batch waits again as a plain write.
     pub fn admit<'a>(
         &'a self,
+        caller: &'a Caller,
         contender: Contender,
         namespace: &'a str,
         ops: &'a [Op],
@@ -228,6 +240,10 @@ impl Precedence {
                 commit.checks = own
                     .filter_map(|(index, op)| Some((index, checked_span(op)?)))
                     .collect();
+                let scope = self.store.scope_of(caller, namespace);
+                commit
+                    .checks
+                    .retain(|(_, span)| scope.as_ref().is_ok_and(|scope| may_write(scope, span)));
             }
             commit
         })

@@ -3,6 +3,7 @@
 //! Each operation's writes enter the engine's batch before the next one runs. So it has the same writes, in the same
 //! order, as if it were plain, and watches cannot tell the routes apart.
 
+use std::cell::LazyCell;
 use std::collections::HashMap;
 
 use bytes::Bytes;
@@ -29,6 +30,9 @@ use crate::storage::kind::type_name;
 use crate::txn::Transaction;
 use crate::txn::scan::scan_range;
 use crate::view::collections::wrong_type;
+
+/// A change of a TTL writes the value again. Beyond this size, a batch makes only the last of a key's consecutive ones.
+const MAX_BYTES_WITH_EVERY_RENEWAL: usize = 4 << 20;
 
 /// What a batch needs of the job that runs it.
 pub trait Host {
@@ -61,10 +65,17 @@ impl KvBatch {
         let mut applied = Applied::default();
         let mut found_bytes = 0;
         let mut last_writes = HashMap::new();
+        let renewals = LazyCell::new(|| self.repeated_renewals());
+        let mut replaced = Vec::new();
         self.for_each(host, &mut |host, op, index| {
             let place = (host.txn().ns.id(), op.key.clone());
             let mut write_index = None;
-            if op.action.writes() {
+            if may_skip_renewal(host.txn(), op)?
+                && let Some(&later) = renewals.get(&(index as usize))
+            {
+                host.txn().event(notify::GENERIC, "expire", &op.key);
+                replaced.push((index as usize, later));
+            } else if op.action.writes() {
                 apply(host, op)?;
                 host.index_writes()?;
                 host.txn().emit_writes()?;
@@ -89,7 +100,23 @@ impl KvBatch {
             }
             Ok(())
         })?;
+        for (index, later) in replaced.into_iter().rev() {
+            applied.write_indexes[index] = applied.write_indexes[later];
+        }
         Ok(applied)
+    }
+
+    /// Maps an operation to the next one of its key, if that sets an expiry.
+    fn repeated_renewals(&self) -> HashMap<usize, usize> {
+        let mut last_of_key = HashMap::new();
+        let mut renewals = HashMap::new();
+        for (index, op) in self.ops.iter().enumerate() {
+            let earlier = last_of_key.insert((self.namespace_of(op), &op.key), index);
+            if let (Some(earlier), Action::SetExpiry { expiry: Some(_) }) = (earlier, &op.action) {
+                renewals.insert(earlier, index);
+            }
+        }
+        renewals
     }
 
     /// Runs a pass over each operation, in its namespace.
@@ -119,6 +146,21 @@ impl KvBatch {
         host.txn().notify_flags = notify_flags;
         done
     }
+}
+
+/// Whether `op` only gives a key a later expiry, in a batch that has become large.
+fn may_skip_renewal(txn: &mut Transaction, op: &Op) -> Result<bool, CommandError> {
+    let Action::SetExpiry { expiry } = op.action else {
+        return Ok(false);
+    };
+    let is_large = txn
+        .write_set
+        .as_ref()
+        .is_some_and(|writes| writes.bytes > MAX_BYTES_WITH_EVERY_RENEWAL);
+    Ok(is_large
+        && expiry.is_some()
+        && !txn.has_passed(expiry)
+        && txn.fetch_metadata(&op.key)?.is_some())
 }
 
 fn check(txn: &mut Transaction, op: &Op) -> CommandResult {

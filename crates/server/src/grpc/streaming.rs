@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use firn_api::code::Code;
 use firn_service::error::Error;
 use prost::Message;
@@ -36,7 +36,7 @@ pub(super) async fn serve<S: ResponseStream>(
 ) -> Reply {
     // This code remains if the request cannot be decoded.
     call.running.set_code(Code::InvalidArgument.name());
-    let request = match unary::read(&call.parts.headers, call.bytes) {
+    let request = match unary::read(&call.parts.headers, first_message(call.bytes)) {
         Ok(request) => request,
         Err(refused) => return refused.into_http(),
     };
@@ -50,6 +50,15 @@ pub(super) async fn serve<S: ResponseStream>(
         }
         Err(error) => fail(call.running, &error).into_http(),
     }
+}
+
+/// A streaming method ignores further request messages.
+fn first_message(mut body: Bytes) -> Bytes {
+    if let Some(mut length) = body.get(1..unary::PREFIX_BYTES) {
+        let end = unary::PREFIX_BYTES + length.get_u32() as usize;
+        body.truncate(end);
+    }
+    body
 }
 
 /// Records that a call has failed, and returns its status.

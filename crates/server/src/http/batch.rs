@@ -32,7 +32,11 @@ pub(crate) async fn batch(
     let (ops, _reservation) = frontend.parse_body(body, Form::Batch, parse_ops).await?;
     let precedence = frontend.core.precedence();
     let commit = match contender_of(&parts.headers) {
-        Some(contender) => Some(precedence.admit(contender, ns, &ops).await),
+        Some(contender) => Some(
+            precedence
+                .admit(frontend.service.caller(), contender, ns, &ops)
+                .await,
+        ),
         None => None,
     };
     let done = frontend

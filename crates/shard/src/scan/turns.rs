@@ -112,6 +112,7 @@ mod tests {
         assert!(!gets_all(&mut late, 1));
         let departed = Cancellation::of_client(|| true).scope(late.wait(1)).await;
         assert_eq!(departed.unwrap_err().code, Code::Cancelled);
+        assert_eq!(late.wait(1).await.unwrap_err().code, Code::Overloaded);
         assert!(gets_all(&mut first[0], 2));
         late.wait(1).await.unwrap();
         assert!(gets_all(&mut late, 1));

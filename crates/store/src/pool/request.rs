@@ -29,15 +29,23 @@ pub(super) fn stopped() -> Error {
     Error::new(Code::Cancelled, detail)
 }
 
+fn waited_too_long() -> Error {
+    let detail = format!(
+        "the read has waited {} s for its turn: try again later, with fewer large requests at a time",
+        MAX_WAIT.as_secs()
+    );
+    Error::overloaded(detail, RETRY_LATER_MS)
+}
+
 /// Lets a read wait for its turn outside the queue.
 ///
 /// # Errors
-/// Its client has left meanwhile.
+/// Its client has left meanwhile, or it has waited for as long as the queue allows.
 pub async fn unless_client_leaves<T>(wait: impl Future<Output = T>) -> Result<T> {
-    let mut wait = std::pin::pin!(wait);
+    let mut wait = std::pin::pin!(timeout(MAX_WAIT, wait));
     loop {
         if let Ok(done) = timeout(MIN_AGE_TO_STOP, &mut wait).await {
-            return Ok(done);
+            return done.map_err(|_| waited_too_long());
         }
         if Cancellation::current().has_client_left() {
             return Err(stopped());
@@ -122,11 +130,7 @@ pub(super) async fn run(
             return Err(stopped());
         }
         if reader.age() >= MAX_WAIT && !has_begun() {
-            let detail = format!(
-                "the read has waited {} s for a CPU: try again later, with fewer large requests at a time",
-                MAX_WAIT.as_secs()
-            );
-            return Err(Error::overloaded(detail, RETRY_LATER_MS));
+            return Err(waited_too_long());
         }
     };
     let result = received.ok().transpose()?;

@@ -193,6 +193,7 @@ pub const OPERATIONS: &[Operation] = &[
             "Idempotency-Key",
             "idempotency_key",
             "KV-Transaction",
+            "KV-Max-Wait",
         ],
         body: Some("Batch"),
         replies: &[

@@ -163,6 +163,12 @@ pub const PARAMETERS: &[Parameter] = &[
         "`ID,AGE_MS,RESERVE_MS` of the [transaction](batches.md#precedence) that the batch commits.",
     ),
     parameter(
+        "KV-Max-Wait",
+        "header",
+        "string",
+        "How many milliseconds this or any other write may [wait for a transaction](batches.md#precedence).",
+    ),
+    parameter(
         "KV-Probe",
         "header",
         "string",

@@ -3,17 +3,22 @@
 
 use std::time::Duration;
 
-use firn_testkit::server::Store;
+use firn_testkit::server::{Store, basic};
 use firn_testkit::wait::eventually;
 use serde_json::json;
 
 const OLD: &str = "1,60000,2500";
 
 /// Loses a run with the header `claim`. Returns whether the next one commits, although `write` begins during it.
-async fn wins_against(store: &Store, claim: &str, write: impl Future) -> bool {
+async fn wins_against(
+    store: &Store,
+    login: &[(&str, &str)],
+    claim: &str,
+    write: impl Future,
+) -> bool {
     let commit = async |version: u64, claim: &str| {
         let ops = json!({"ops": [{"op": "check", "key": "a", "if_version": version}, {"op": "delete", "key": "b"}]});
-        let headers = [("kv-transaction", claim)];
+        let headers = [login, &[("kv-transaction", claim)]].concat();
         store
             .send(
                 (0, 0),
@@ -41,7 +46,7 @@ async fn plain_writes_of_any_node_wait_if_they_can_afford_it() {
     for command in ["SET a 2", "INCR a"] {
         eventually(command, async || {
             let mut redis = store.resp((1, 0)).await;
-            wins_against(&store, OLD, redis.line(command)).await
+            wins_against(&store, &[], OLD, redis.line(command)).await
         })
         .await;
     }
@@ -55,7 +60,28 @@ async fn plain_writes_of_any_node_wait_if_they_can_afford_it() {
         eventually(&format!("{claim} {target} {max_wait}"), async || {
             let headers = [("kv-max-wait", max_wait)];
             let delete = store.send((1, 0), "DELETE", target, &headers, b"");
-            wins_against(&store, claim, delete).await == waits
+            wins_against(&store, &[], claim, delete).await == waits
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn a_user_reserves_only_what_it_may_write() {
+    let mut store = Store::split_at_m([1, 1]).await;
+    store.require_login().await;
+    for (user, grant, wins) in [
+        ("ada", "write:default/a", true),
+        ("bob", "write:default/c", false),
+    ] {
+        store
+            .create_user(user, &["read:default/a", "write:default/b", grant])
+            .await;
+        let login = basic(user);
+        eventually(user, async || {
+            let put = store.put((0, 0), "a", "2");
+            wins_against(&store, &[("authorization", &login)], OLD, put).await == wins
         })
         .await;
     }

@@ -259,3 +259,18 @@ async fn a_multi_get_whose_reply_would_be_too_large_is_refused() {
     let detail = problem["detail"].as_str().unwrap();
     assert!(detail.contains("limits.body_bytes"), "{detail}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewals_of_one_key_do_not_add_up_to_the_limit_of_a_batch() {
+    const FIRST_MS: u64 = 4_000_000_000_000;
+    let server = Running::start().await;
+    server.put("/v1/keys/k", &vec![b'v'; 60_000]).await;
+    let renew = |at| json!({"op": "expire", "key": "k", "expires_at_ms": FIRST_MS + at});
+    let ops: Vec<_> = (0..=2_000).map(renew).collect();
+    let reply = batch(&server, json!(ops)).await;
+    assert_eq!(reply.status, 200, "{}", reply.text());
+    let entry = &server.get("/v1/range").await.json()["entries"][0];
+    assert_eq!(entry["expires_at_ms"], FIRST_MS + 2_000);
+    assert_eq!(reply.json()["versions"][1_000], entry["version"]);
+    server.stop().await;
+}

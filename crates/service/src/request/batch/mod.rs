@@ -58,11 +58,11 @@ impl Service {
         durability: Durability,
         key: Option<IdempotencyKey>,
     ) -> Result<BatchWritten> {
+        let durability = self.store().effective_durability(durability);
+        let namespaces = self.validate(&batch).await?;
         if self.precedence().is_any_reserved() {
             self.precedence().admit_batch(&batch).await;
         }
-        let durability = self.store().effective_durability(durability);
-        let namespaces = self.validate(&batch).await?;
         let notify_flags = self.redis().notify_flags();
         let mut is_plain = batch.is_plain(notify_flags);
         let room = batch.require_room(self.kv());
