@@ -35,16 +35,17 @@ use crate::scan::Scanner;
 use crate::scan::cut::PinnedState;
 use crate::scan::kept::{ExpireCall, KeepCall, PinPosition, ReadKeptCall};
 use crate::scan::read::{Portion, REPLY_BYTES, ReadCall, Selection, rest_after};
+use crate::scan::turns::Turn;
 
 /// An optional shard has the request timeout, divided by this, to answer.
-const OPTIONAL_WAIT_DIVISOR: u32 = 5;
+const OPTIONAL_WAIT_DIVISOR: u32 = 50;
 
 /// How much a reader needs the position of its snapshot. That decides on the shards that own none of its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PositionNeed {
     /// They are not asked.
     Unneeded,
-    /// They are left out unless all answer soon.
+    /// They are left out unless all answer soon. A watch then asks them for their positions.
     Optional,
     /// They are left out only if one has been down for longer than a request waits.
     Needed,
@@ -53,8 +54,8 @@ pub enum PositionNeed {
 /// A range at one instant. Dropping it releases what it has pinned, on any node.
 #[derive(Debug)]
 pub struct RangeSnapshot {
-    namespace: String,
-    span: Span,
+    pub(crate) namespace: String,
+    pub(crate) span: Span,
     data: Data,
     pub(crate) position: SnapshotPosition,
 }
@@ -68,11 +69,25 @@ enum Data {
     },
 }
 
+/// A snapshot of a store without shards.
 #[derive(Debug)]
-struct LocalData {
-    scoped: ScopedNamespace,
-    snapshot: CollectionSnapshot,
-    time: SnapshotTime,
+pub struct LocalData {
+    /// The namespace, without any user's restrictions.
+    pub scoped: ScopedNamespace,
+    /// Its data.
+    pub snapshot: CollectionSnapshot,
+    /// Freeze it while reading, so that nothing expires.
+    pub time: SnapshotTime,
+}
+
+impl RangeSnapshot {
+    /// The data, unless the store has shards.
+    pub fn local(&self) -> Option<&LocalData> {
+        match &self.data {
+            Data::Local(data) => Some(data),
+            Data::Sharded { .. } => None,
+        }
+    }
 }
 
 /// Where a snapshot is in the changefeeds.
@@ -81,6 +96,8 @@ pub(crate) enum SnapshotPosition {
     /// The last version in a snapshot without shards.
     Version(SeqNo),
     Shards(StoreId, BTreeMap<ShardId, PinPosition>),
+    /// Only the owners of its keys were asked.
+    Owners(StoreId, BTreeMap<ShardId, PinPosition>),
     /// A shard was left out.
     Unknown,
 }
@@ -198,6 +215,8 @@ impl Scanner {
         } else if has_others {
             // This node's catalog lacks a new shard.
             return Err(Error::wrong_shard());
+        } else if need == PositionNeed::Optional {
+            SnapshotPosition::Owners(state.identity.store, positions)
         } else {
             SnapshotPosition::Unknown
         };
@@ -343,8 +362,22 @@ impl Scanner {
             committed: pinned.committed.clone(),
             selection,
         };
-        let mut portions = self.call_pin(pin, &ReadKeptCall { read }).await?;
-        let Portion { chunk, rest } = portions.pop().ok_or_else(other_range)?;
+        let demand = read.selection.demand;
+        let mut call = ReadKeptCall { read };
+        let mut turn = Turn::new(&self.turns, false);
+        let Portion { chunk, rest } = loop {
+            call.read.selection.demand = turn.allow(shard, demand);
+            let portion = self
+                .call_pin(pin, &call)
+                .await?
+                .pop()
+                .ok_or_else(other_range)?;
+            if !portion.needs_turn(&turn, demand) {
+                break portion;
+            }
+            drop(portion);
+            turn.wait(shard).await?;
+        };
         let rest = if reverse {
             let end = rest.map_or(Some(part.start), |rest| rest.end);
             Some(Span::new(&span.start, end.as_deref()))

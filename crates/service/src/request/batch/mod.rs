@@ -60,6 +60,9 @@ impl Service {
     ) -> Result<BatchWritten> {
         let durability = self.store().effective_durability(durability);
         let namespaces = self.validate(&batch).await?;
+        if self.precedence().is_any_reserved() {
+            self.precedence().admit_batch(&batch).await;
+        }
         let notify_flags = self.redis().notify_flags();
         let mut is_plain = batch.is_plain(notify_flags);
         let room = batch.require_room(self.kv());
