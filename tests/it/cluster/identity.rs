@@ -260,6 +260,41 @@ fn the_first_node_replaces_its_wildcard_address_when_a_node_joins() {
 
 #[test]
 #[ignore = "slow: cargo xtask test"]
+fn a_copy_stops_when_a_late_answer_leads_to_its_original() {
+    let test_dir = TestDir::new();
+    let mut nodes = start_three_nodes(&test_dir);
+    let mut copy = Node::new(&test_dir, "copy");
+    nodes[2].stop();
+    child::succeed(
+        Command::new("cp")
+            .arg("-r")
+            .args([&nodes[2].dir, &copy.dir]),
+    );
+    // The original moves, so only the other members know where it is.
+    std::mem::swap(&mut copy.peer, &mut nodes[2].peer);
+    nodes[2].start();
+    for witness in &nodes[..2] {
+        until("the original has not moved", || {
+            members(witness)
+                .iter()
+                .any(|member| member["peer"] == *nodes[2].peer)
+                .then_some(())
+        });
+    }
+    for witness in &nodes[..2] {
+        witness.signal("STOP");
+    }
+    copy.start_listening(&[]);
+    for witness in &nodes[..2] {
+        witness.signal("CONT");
+    }
+    assert_eq!(copy.wait_for_exit(), Some(6), "{}", copy.log_text());
+    assert_contains(&copy.log_text(), "is already running at");
+    wait_until_all_ready(&nodes, 3);
+}
+
+#[test]
+#[ignore = "slow: cargo xtask test"]
 fn a_copy_of_a_running_node_never_starts() {
     let test_dir = TestDir::new();
     let mut original = start_alone(&test_dir, "original", &[]);

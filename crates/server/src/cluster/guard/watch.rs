@@ -102,8 +102,8 @@ impl Watch {
             // A node that stopped right after it joined has no membership.
             let _ = timeout(START_TIMEOUT, loaded).await;
         }
-        // The original may have moved since the copy was made.
-        let mut recorded = self.ask_members(cluster).await;
+        self.ask_members(cluster).await;
+        let mut recorded = reported_addresses(cluster);
         recorded.extend(recorded_address(cluster));
         recorded.remove(&cluster.advertised().address);
         for address in recorded {
@@ -149,7 +149,12 @@ impl Watch {
                 look_for_twin(&cluster, address).await;
             }
             let mut answered = BTreeSet::new();
-            while !is_new && ask_late_learners(&weak, &mut answered).await {
+            let mut is_asking_members = !is_new;
+            let mut is_asking_learners = !is_new;
+            while is_asking_members || is_asking_learners {
+                is_asking_learners =
+                    is_asking_learners && ask_late_learners(&weak, &mut answered).await;
+                is_asking_members = is_asking_members && follow_late_answers(&weak).await;
                 sleep(SAVE_INTERVAL).await;
             }
         };
@@ -209,12 +214,11 @@ impl Watch {
         }
     }
 
-    /// Asks the members what they have seen of this node, unless a leader has caught it up. Returns the peer addresses
-    /// that they have for it.
-    async fn ask_members(&mut self, cluster: &Cluster) -> BTreeSet<String> {
+    /// Asks the members what they have seen of this node, unless a leader has caught it up.
+    async fn ask_members(&mut self, cluster: &Cluster) {
         let guard = &cluster.guard;
         if guard.read(|it| it.evidence.has_caught_up) {
-            return BTreeSet::new();
+            return;
         }
         let me = cluster.identity.node;
         let is_behind = || guard.read(|it| it.decision.state.behind.is_some());
@@ -229,8 +233,6 @@ impl Watch {
         guard.observe(&mut |_, evidence| evidence.add_answers(answers.clone()));
         self.was_warned |= is_behind();
         guard.observe(&mut |_, evidence| evidence.has_caught_up = evidence.lag.is_none());
-        let addresses = answers.values().filter_map(|it| it.addresses.get(&me));
-        addresses.cloned().collect()
     }
 
     async fn raise_durable_index(&mut self, cluster: &Cluster) {
@@ -304,6 +306,31 @@ fn recorded_address(cluster: &Cluster) -> Option<String> {
     let mut status = cluster.node.status();
     let recorded = status.membership.nodes.remove(&status.node)?;
     Some(recorded.address)
+}
+
+/// The other peer addresses that the members have for this node. The original may have moved since a copy was made.
+fn reported_addresses(cluster: &Cluster) -> BTreeSet<String> {
+    let me = cluster.identity.node;
+    let mut addresses: BTreeSet<String> = cluster.guard.read(|it| {
+        let answers = it.evidence.first_answers.iter().flat_map(BTreeMap::values);
+        answers
+            .filter_map(|answer| answer.addresses.get(&me).cloned())
+            .collect()
+    });
+    addresses.remove(&cluster.advertised().address);
+    addresses
+}
+
+/// The members or the original may have been silent during the start. Returns whether more answers can come.
+async fn follow_late_answers(cluster: &Weak<Cluster>) -> bool {
+    let Some(cluster) = cluster.upgrade() else {
+        return false;
+    };
+    let has_caught_up = cluster.guard.read(|it| it.evidence.has_caught_up);
+    for address in reported_addresses(&cluster) {
+        look_for_twin(&cluster, address).await;
+    }
+    !has_caught_up
 }
 
 async fn look_for_twin(cluster: &Cluster, address: String) {
