@@ -96,12 +96,12 @@ pub(super) const CHECKS: &[Check] = &[
         .needs(&[Namespace, PYTHON]),
     servers("azure", "tests/backup/azure.sh xtask object-store").needs(&[Namespace, NODE]),
     servers("backup-lag", "xtask backup-lag --binary FIRN").sizes("--changes 12", "").needs(&[Namespace, CONDA]),
-    servers("balance", "xtask workloads balance FIRN").sizes("256 30", ""),
     servers("compat", "xtask compat --only cluster").sizes("--short", "").needs(&[History]),
     servers("client-examples", "tests/clients/examples.sh FIRN")
         .needs(&[PYTHON, NODE, Programs("go mvn dotnet"), Internet("the registries of Go, Maven and NuGet")]),
     servers("compose", "deploy/check.sh FIRN").needs(&[Programs("docker"), Internet("a base image for Docker")]),
 
+    alone("balance", "xtask workloads balance FIRN").sizes("256 30", ""),
     alone("growth", "xtask workloads growth FIRN"),
     alone("churn", "xtask workloads churn FIRN server").sizes("2", ""),
     alone("churn-cluster", "xtask workloads churn FIRN cluster").only_in_full("churn is its short form"),
