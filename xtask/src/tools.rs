@@ -60,6 +60,8 @@ impl Tool {
         // Use a debug build: optimizing the tool would take longer than running it.
         let mut install = cargo_command("install --locked --quiet --debug --version");
         install.args([self.version, name, "--root"]).arg(&prefix);
+        // The manifest of cargo-semver-checks optimizes its dependencies even then.
+        install.args(["--config", r#"profile.dev.package."*".opt-level=0"#]);
         run(&step, install.env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
         Ok(binary)
     }
