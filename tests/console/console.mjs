@@ -92,11 +92,12 @@ await run(async () => {
   });
   await step(page, 'ten thousand keys', async () => {
     await find('order:');
-    const rows = page.locator('.list button[data-key]');
-    await until('all of them', async () => {
-      await page.locator('.list').evaluate((list) => list.scrollTo(0, list.scrollHeight));
-      return (await rows.count()) === 9999;
-    }, 180);
+    // A locator would walk through all rows in a script each time.
+    await until('all of them', () => page.evaluate(() => {
+      const list = document.querySelector('.list');
+      list.scrollTo(0, list.scrollHeight);
+      return list.querySelectorAll('button[data-key]').length === 9999;
+    }), 180);
   });
   await step(page, 'plots under load', async () => {
     await page.getByRole('link', { name: 'Health' }).click();

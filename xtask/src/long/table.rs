@@ -77,7 +77,6 @@ pub(super) const CHECKS: &[Check] = &[
     servers("clients", "xtask clients FIRN").needs(&[Namespace, PYTHON, NODE]),
     servers("failover", "xtask failover FIRN").sizes("10", "50").needs(&[Namespace, PYTHON, NODE]),
     servers("http-fuzz", "xtask http-fuzz FIRN").sizes("--examples 20", "").needs(&[Namespace, PYTHON]),
-    servers("console", "tests/console/run.sh FIRN").needs(&[Namespace, NODE, Programs("chromium")]),
     servers("alerts", "xtask alerts FIRN").needs(&[Root, Namespace, PYTHON, APT]),
     servers("packages", "xtask test-packages FIRN").needs(&[Root, APT, CONDA]),
     servers("systemd", "xtask test-packages --systemd FIRN").needs(&[Root, APT]),
@@ -101,6 +100,7 @@ pub(super) const CHECKS: &[Check] = &[
         .needs(&[PYTHON, NODE, Programs("go mvn dotnet"), Internet("the registries of Go, Maven and NuGet")]),
     servers("compose", "deploy/check.sh FIRN").needs(&[Programs("docker"), Internet("a base image for Docker")]),
 
+    alone("console", "tests/console/run.sh FIRN").needs(&[Namespace, NODE, Programs("chromium")]),
     alone("balance", "xtask workloads balance FIRN").sizes("256 30", ""),
     alone("growth", "xtask workloads growth FIRN"),
     alone("churn", "xtask workloads churn FIRN server").sizes("2", ""),
