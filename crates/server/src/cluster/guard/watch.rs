@@ -45,6 +45,8 @@ pub(crate) struct Watch {
     durable: Option<u64>,
     /// The fence at the last save.
     saved_fence: Option<Fence>,
+    /// The addresses at which this run has looked for its original.
+    probed: BTreeSet<String>,
 }
 
 impl Watch {
@@ -84,6 +86,7 @@ impl Watch {
             was_warned: false,
             durable: None,
             saved_fence: saved.fence,
+            probed: BTreeSet::new(),
         }
     }
 
@@ -103,11 +106,8 @@ impl Watch {
             let _ = timeout(START_TIMEOUT, loaded).await;
         }
         self.ask_members(cluster).await;
-        let mut recorded = reported_addresses(cluster);
-        recorded.extend(recorded_address(cluster));
-        recorded.remove(&cluster.advertised().address);
-        for address in recorded {
-            look_for_twin(cluster, address).await;
+        if let Some(address) = recorded_address(cluster) {
+            self.probe_once(cluster, address).await;
         }
         let is_alone = cluster.node.status().membership.nodes.len() == 1;
         if is_alone && cluster.guard.read(|it| it.evidence.is_shard_unchecked) {
@@ -149,12 +149,7 @@ impl Watch {
                 look_for_twin(&cluster, address).await;
             }
             let mut answered = BTreeSet::new();
-            let mut is_asking_members = !is_new;
-            let mut is_asking_learners = !is_new;
-            while is_asking_members || is_asking_learners {
-                is_asking_learners =
-                    is_asking_learners && ask_late_learners(&weak, &mut answered).await;
-                is_asking_members = is_asking_members && follow_late_answers(&weak).await;
+            while !is_new && ask_late_learners(&weak, &mut answered).await {
                 sleep(SAVE_INTERVAL).await;
             }
         };
@@ -230,9 +225,24 @@ impl Watch {
             .iter()
             .map(|(&id, member)| ask(&cluster.node, id, &member.address));
         let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
+        // The original may have moved since the copy was made, and a member may first answer after the start.
+        for (id, answer) in &answers {
+            if !guard.read(|it| it.evidence.has_answered(*id))
+                && let Some(address) = answer.addresses.get(&me)
+            {
+                self.probe_once(cluster, address.clone()).await;
+            }
+        }
         guard.observe(&mut |_, evidence| evidence.add_answers(answers.clone()));
         self.was_warned |= is_behind();
         guard.observe(&mut |_, evidence| evidence.has_caught_up = evidence.lag.is_none());
+    }
+
+    /// Looks for the original at another address of this node. Whatever starts there later is itself the copy.
+    async fn probe_once(&mut self, cluster: &Cluster, address: String) {
+        if address != cluster.advertised().address && self.probed.insert(address.clone()) {
+            look_for_twin(cluster, address).await;
+        }
     }
 
     async fn raise_durable_index(&mut self, cluster: &Cluster) {
@@ -306,31 +316,6 @@ fn recorded_address(cluster: &Cluster) -> Option<String> {
     let mut status = cluster.node.status();
     let recorded = status.membership.nodes.remove(&status.node)?;
     Some(recorded.address)
-}
-
-/// The other peer addresses that the members have for this node. The original may have moved since a copy was made.
-fn reported_addresses(cluster: &Cluster) -> BTreeSet<String> {
-    let me = cluster.identity.node;
-    let mut addresses: BTreeSet<String> = cluster.guard.read(|it| {
-        let answers = it.evidence.first_answers.iter().flat_map(BTreeMap::values);
-        answers
-            .filter_map(|answer| answer.addresses.get(&me).cloned())
-            .collect()
-    });
-    addresses.remove(&cluster.advertised().address);
-    addresses
-}
-
-/// The members or the original may have been silent during the start. Returns whether more answers can come.
-async fn follow_late_answers(cluster: &Weak<Cluster>) -> bool {
-    let Some(cluster) = cluster.upgrade() else {
-        return false;
-    };
-    let has_caught_up = cluster.guard.read(|it| it.evidence.has_caught_up);
-    for address in reported_addresses(&cluster) {
-        look_for_twin(&cluster, address).await;
-    }
-    !has_caught_up
 }
 
 async fn look_for_twin(cluster: &Cluster, address: String) {
