@@ -271,7 +271,9 @@ fn a_copy_stops_when_a_late_answer_leads_to_its_original() {
             .args([&nodes[2].dir, &copy.dir]),
     );
     // The original moves, so only the other members know where it is.
-    std::mem::swap(&mut copy.peer, &mut nodes[2].peer);
+    let old_address = std::mem::replace(&mut nodes[2].peer, free_address());
+    // Nothing listens there, so no leader can accept the copy's address before a member has answered it.
+    copy.flags(&["--advertise-peer", &old_address]);
     nodes[2].start();
     for witness in &nodes[..2] {
         until("the original has not moved", || {
