@@ -103,7 +103,7 @@ pub(super) const CHECKS: &[Check] = &[
     alone("console", "tests/console/run.sh FIRN").needs(&[Namespace, NODE, Programs("chromium")]),
     alone("balance", "xtask workloads balance FIRN").sizes("256 30", ""),
     alone("growth", "xtask workloads growth FIRN"),
-    alone("churn", "xtask workloads churn FIRN server").sizes("2", ""),
+    alone("churn", "xtask workloads churn FIRN server").sizes("5", ""),
     alone("churn-cluster", "xtask workloads churn FIRN cluster").only_in_full("churn is its short form"),
     alone("soak", "xtask workloads soak FIRN").only_in_full("it takes an hour").needs(&[Root]),
     alone("arm", "xtask arm").only_in_full(OWN_BUILD).needs(&[APT, ArmTarget]),
