@@ -283,6 +283,17 @@ fn a_copy_stops_when_a_late_answer_leads_to_its_original() {
                 .then_some(())
         });
     }
+    // A member renews its answer before it saves what it has seen.
+    nodes[2].put("a", b"moved");
+    let status = nodes[2].json("/v1/cluster");
+    let id = status["node"].to_string();
+    nodes[2].put("a", b"later");
+    for witness in &nodes[..2] {
+        until("the progress of the original is not saved", || {
+            let seen = witness.saved_state()["members"][&id]["index"].as_u64();
+            (seen > status["applied_index"].as_u64()).then_some(())
+        });
+    }
     for witness in &nodes[..2] {
         witness.signal("STOP");
     }
