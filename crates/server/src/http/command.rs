@@ -195,8 +195,16 @@ mod tests {
     #[test]
     fn words_are_text_numbers_or_base64() {
         let parse = |text: &'static str| parse_commands(&text.into()).map_err(|error| error.code);
-        let words = ["a", "", "\"é", "-1.50", "123456789012345678901234", "hi"].map(Bytes::from);
-        let text = r#" [ "a" , "", "\"é", -1.50 ,123456789012345678901234, {"b64":"aGk="} ] "#;
+        let words = [
+            "a",
+            "",
+            "\"\u{e9}",
+            "-1.50",
+            "123456789012345678901234",
+            "hi",
+        ]
+        .map(Bytes::from);
+        let text = r#" [ "a" , "", "\"\u00e9", -1.50 ,123456789012345678901234, {"b64":"aGk="} ] "#;
         assert_eq!(parse(text), Ok((true, vec![words.to_vec()])));
         assert_eq!(
             parse(r#"[["a"],[]]"#),
