@@ -50,10 +50,6 @@ pub use crate::serve::signals::termination;
 use crate::telemetry::logging;
 use crate::{resp, tasks};
 
-/// A worker takes every so many tasks from the shared queue. That has the acknowledged writes, and with thousands of
-/// busy connections also what the workers' own queues cannot hold.
-const GLOBAL_QUEUE_INTERVAL: u32 = 2;
-
 mod accept;
 mod beyond_limit;
 mod bind;
@@ -71,6 +67,10 @@ mod signals;
 mod start;
 mod trim;
 mod turns;
+
+/// A worker takes every so many tasks from the shared queue. That has the acknowledged writes, and with thousands of
+/// busy connections also what the workers' own queues cannot hold.
+const GLOBAL_QUEUE_INTERVAL: u32 = 2;
 
 /// Time for connections to close after they are aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
