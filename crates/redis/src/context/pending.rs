@@ -86,8 +86,7 @@ impl Context {
         let batch = &mut self.connection.plain.batch;
         let reservations = &executor.reservations;
         let is_reserved = reservations.any() && reservations.blocks(batch.reader(), None);
-        let is_slow = batch.encoded_len() > INLINE_WRITE_BYTES || executor.has_large_write();
-        let needs_pool = is_slow && !self.txn.may_block;
+        let needs_pool = batch.encoded_len() > INLINE_WRITE_BYTES && !self.txn.may_block;
         if is_reserved || needs_pool || executor.backpressure.is_on() {
             return None;
         }

@@ -52,8 +52,6 @@ pub struct Executor {
     /// Seed of the key hashes, so that clients cannot choose keys that collide.
     seed: u64,
     is_following: AtomicBool,
-    /// Has a clone for each large batch that is being written to the local engine.
-    large_writes: Arc<()>,
     /// The writers that the engine has told to wait.
     pub backpressure: Backpressure,
 }
@@ -169,7 +167,6 @@ impl Executor {
             latches: Mutex::default(),
             seed: RandomState::new().hash_one(0),
             is_following: AtomicBool::new(false),
-            large_writes: Arc::default(),
         }
     }
 
@@ -280,19 +277,12 @@ impl Executor {
         }
     }
 
-    /// Whether a write would wait milliseconds for the engine's commit lock, which an event loop must not.
-    #[inline]
-    pub fn has_large_write(&self) -> bool {
-        Arc::strong_count(&self.large_writes) > 1
-    }
-
     async fn begin_write(
         &self,
         batch: &mut Option<Batch>,
         mode: WriteMode,
     ) -> Result<PendingCommit> {
         if !mode.may_block
-            && !self.has_large_write()
             && let Some(batch) = batch
             && let Some(pending) = self.store.try_begin_write(batch, mode)
         {
@@ -305,12 +295,9 @@ impl Executor {
         } else {
             WorkKind::Small
         };
-        let is_large = kind == WorkKind::Write && store.node().is_none();
-        let large_writes = is_large.then(|| Arc::downgrade(&self.large_writes));
         let (pending, own) = self
             .pool
             .queue(kind, move || {
-                let _counted = large_writes.and_then(|count| count.upgrade());
                 (store.begin_write_blocking(&mut own, mode), own)
             })
             .await?;
