@@ -1,5 +1,7 @@
 //! Continuous backups of two real shards: restores of a store with transfers and moves, and starting what they give.
 
+use std::time::Duration;
+
 use firn_testkit::process::{Node, ProcessOutput, TestDir};
 use firn_testkit::wait::until;
 use serde_json::{Value, json};
@@ -45,6 +47,16 @@ fn upload(nodes: &[Node]) {
     for node in nodes {
         wait_until_uploaded(&node.http);
     }
+}
+
+/// A time for `--at` that has all earlier writes, and no later one.
+fn time_before_next_write() -> String {
+    /// How precisely a backup knows the time of a write.
+    const PRECISION: Duration = Duration::from_millis(100);
+    std::thread::sleep(PRECISION);
+    let time = now();
+    std::thread::sleep(PRECISION);
+    time
 }
 
 /// Sets all accounts in one batch. Each round distributes the total differently.
@@ -125,7 +137,7 @@ fn restores_of_a_sharded_store_keep_transfers_whole() {
     command(&nodes[0], "RPUSH f/list one two three");
     command(&nodes[0], "SET r/string text EX 90000");
     upload(&nodes);
-    let unsharded = now();
+    let unsharded = time_before_next_write();
     shards(test_dir, &nodes[0], "enable --yes");
     shards(test_dir, &nodes[0], &format!("add {}", nodes[1].http));
 
@@ -215,7 +227,7 @@ fn every_time_around_disable_is_restored_in_its_own_form() {
         }
         distribute(&nodes[0], round);
         upload(&nodes);
-        times.push(now());
+        times.push(time_before_next_write());
         if round == 2 {
             run(test_dir, &format!("backup copy --server {}", nodes[0].http)).ok();
         }
