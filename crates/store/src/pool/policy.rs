@@ -12,6 +12,8 @@
 //! 4. **Nobody starves.** One of [`OLDEST_SHARE`] turns goes to the oldest of those jobs.
 //! 5. **No job keeps a place for longer than [`LEASE`]** without coming back. So jobs that wait for each other, or for
 //!    anything that they have not announced, cannot stop the queue.
+//! 6. **Jobs do not outrun the event loops,** which share the CPUs with them. While many results wait to be collected,
+//!    only writes begin. Otherwise the queue would move to the event loops, which serve in the order of arrival.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -35,6 +37,8 @@ const OLDEST_SHARE: u64 = 4;
 pub(super) const LEASE: Duration = Duration::from_millis(50);
 /// Each job that has begun holds a thread. Beyond this number only writes begin, so threads remain for small reads.
 pub(super) const MAX_BEGUN: usize = 256;
+/// For each place, results of this much work may wait to be collected. Each counts for one [`LEASE`] at most.
+const MAX_UNCOLLECTED_WORK: Duration = Duration::from_millis(8);
 
 pub(super) type JobId = u64;
 
@@ -106,6 +110,14 @@ struct Place {
     since: Duration,
 }
 
+/// A result that its request has not taken yet.
+#[derive(Debug)]
+struct Uncollected {
+    job: JobId,
+    work: Duration,
+    since: Duration,
+}
+
 #[derive(Debug)]
 pub(super) struct Policy<W> {
     place_count: usize,
@@ -115,6 +127,7 @@ pub(super) struct Policy<W> {
     served: Duration,
     /// The jobs that count against [`MAX_BEGUN`].
     begun: Vec<JobId>,
+    uncollected: Vec<Uncollected>,
     last_departure: Option<Duration>,
 }
 
@@ -130,6 +143,7 @@ impl<W> Policy<W> {
             levels: std::array::from_fn(|_| Level::new()),
             served: Duration::ZERO,
             begun: Vec::new(),
+            uncollected: Vec::new(),
             last_departure: None,
         }
     }
@@ -181,6 +195,27 @@ impl<W> Policy<W> {
         self.begun.retain(|begun| *begun != id);
     }
 
+    /// Records that the result of this much `work` waits for its request.
+    pub(super) fn offer_result(&mut self, job: JobId, work: Duration, now: Duration) {
+        // One late result does not show that the event loops are behind.
+        let work = work.min(MAX_UNCOLLECTED_WORK / 2);
+        self.uncollected.push(Uncollected {
+            job,
+            work,
+            since: now,
+        });
+    }
+
+    /// Records that a request has taken its result, or no longer wants it.
+    pub(super) fn collect_result(&mut self, job: JobId) {
+        self.uncollected.retain(|result| result.job != job);
+    }
+
+    fn are_event_loops_behind(&self) -> bool {
+        let work: Duration = self.uncollected.iter().map(|result| result.work).sum();
+        work >= MAX_UNCOLLECTED_WORK * self.place_count as u32
+    }
+
     /// Records that a client has not waited for its result.
     pub(super) fn record_departure(&mut self, now: Duration) {
         self.last_departure = Some(now);
@@ -213,7 +248,8 @@ impl<W> Policy<W> {
         } else {
             MAX_ORDERLY_DELAY
         };
-        let may_begin = self.begun.len() < MAX_BEGUN;
+        self.uncollected.retain(|result| now < result.since + LEASE);
+        let may_begin = self.begun.len() < MAX_BEGUN && !self.are_event_loops_behind();
         let admits_others = |index: usize| index > 0 || may_begin;
         let levels = self.levels.iter_mut().enumerate();
         let ready = levels.filter(|(index, level)| level.has_job(admits_others(*index)));

@@ -46,6 +46,13 @@ pub enum WorkKind {
     Other,
 }
 
+impl WorkKind {
+    /// Small work may hold latches too.
+    fn is_write(self) -> bool {
+        matches!(self, Self::Write | Self::Small)
+    }
+}
+
 /// What a job shares with the request that waits for it.
 #[derive(Debug)]
 pub(super) struct JobState {
@@ -53,6 +60,8 @@ pub(super) struct JobState {
     kind: WorkKind,
     pub(super) has_begun: AtomicBool,
     is_abandoned: AtomicBool,
+    /// Whether the request still waits for the result. Changes under the lock of the policy.
+    is_awaited: AtomicBool,
 }
 
 enum Waker {
@@ -117,6 +126,7 @@ impl Queue {
             kind,
             has_begun: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
+            is_awaited: AtomicBool::new(true),
         });
         if kind == WorkKind::Small {
             self.start(Arc::clone(&state), job);
@@ -129,11 +139,9 @@ impl Queue {
     }
 
     fn candidate(&self, state: &JobState, waker: Waker) -> Candidate<Waker> {
-        // Small work may hold latches too.
-        let is_write = matches!(state.kind, WorkKind::Write | WorkKind::Small);
         Candidate {
             id: state.id,
-            is_write,
+            is_write: state.kind.is_write(),
             since: self.now(),
             waker,
         }
@@ -147,6 +155,18 @@ impl Queue {
         // Dropping the waker drops the job, or wakes it. That must happen outside the lock.
         let waker = self.policy.lock().withdraw(state.id);
         drop(waker);
+    }
+
+    /// Records that a request no longer waits for its job.
+    pub(super) fn collect(self: &Arc<Self>, state: &JobState) {
+        if state.kind.is_write() {
+            return;
+        }
+        let mut policy = self.policy.lock();
+        state.is_awaited.store(false, Ordering::Relaxed);
+        policy.collect_result(state.id);
+        drop(policy);
+        self.dispatch();
     }
 
     /// Gives away all free places, and those whose lease has ended.
@@ -280,10 +300,13 @@ impl Drop for Running {
             self.queue.policy.lock().withdraw(self.state.id);
         }
         if self.state.kind != WorkKind::Small || !self.used.get().is_zero() {
-            self.queue
-                .policy
-                .lock()
-                .finish(self.state.id, self.queue.now());
+            let now = self.count_time();
+            let mut policy = self.queue.policy.lock();
+            policy.finish(self.state.id, now);
+            if !self.state.kind.is_write() && self.state.is_awaited.load(Ordering::Relaxed) {
+                policy.offer_result(self.state.id, self.used.get() + self.slice.get(), now);
+            }
+            drop(policy);
             self.queue.dispatch();
         }
     }

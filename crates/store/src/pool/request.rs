@@ -73,17 +73,19 @@ impl Reader {
     }
 }
 
-/// Abandons a read, unless its result has come.
-struct Unfinished<'a> {
-    queue: &'a Queue,
-    read: Option<&'a JobState>,
+/// Tells the queue when a request stops waiting.
+struct Waiting<'a> {
+    queue: &'a Arc<Queue>,
+    job: &'a JobState,
+    is_unfinished_read: bool,
 }
 
-impl Drop for Unfinished<'_> {
+impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        if let Some(read) = self.read {
-            self.queue.abandon(read);
+        if self.is_unfinished_read {
+            self.queue.abandon(self.job);
         }
+        self.queue.collect(self.job);
     }
 }
 
@@ -110,9 +112,10 @@ pub(super) async fn run(
         let _ = sender.send(result);
     };
     let state = queue.submit(kind, Box::new(job));
-    let mut unfinished = Unfinished {
+    let mut waiting = Waiting {
         queue,
-        read: reader.is_some().then_some(&state),
+        job: &state,
+        is_unfinished_read: reader.is_some(),
     };
     let has_begun = || state.has_begun.load(Ordering::Relaxed);
     let mut interval = LEASE;
@@ -134,6 +137,6 @@ pub(super) async fn run(
         }
     };
     let result = received.ok().transpose()?;
-    unfinished.read = None;
+    waiting.is_unfinished_read = false;
     Ok(result)
 }

@@ -200,3 +200,31 @@ fn reads_that_wait_for_the_disk_overlap_but_leave_threads_to_writes() {
     policy.finish(0, now);
     assert_eq!(policy.next(now), Some(MAX_BEGUN as JobId));
 }
+
+#[test]
+fn only_writes_begin_while_the_event_loops_are_behind() {
+    let mut policy = Policy::new(1);
+    let now = Duration::ZERO;
+    (1..=4).for_each(|id| policy.submit(candidate(id, now)));
+    let run_next = |policy: &mut Policy<JobId>, now| {
+        let id = policy.next(now)?;
+        policy.finish(id, now);
+        policy.offer_result(id, MAX_UNCOLLECTED_WORK / 2, now);
+        Some(id)
+    };
+    assert_eq!(run_next(&mut policy, now), Some(1));
+    assert_eq!(run_next(&mut policy, now), Some(2));
+    assert_eq!(run_next(&mut policy, now), None);
+
+    policy.submit(Candidate {
+        is_write: true,
+        ..candidate(9, now)
+    });
+    assert_eq!(run_next(&mut policy, now), Some(9));
+    policy.collect_result(9);
+    policy.collect_result(1);
+    assert_eq!(run_next(&mut policy, now), Some(3));
+    assert_eq!(run_next(&mut policy, now), None);
+    // Nobody polls the request of a client that does not read.
+    assert_eq!(run_next(&mut policy, now + LEASE), Some(4));
+}
