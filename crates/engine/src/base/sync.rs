@@ -38,19 +38,19 @@ mod real {
             self.value.lock().unwrap_or_else(PoisonError::into_inner)
         }
 
-        /// Sleeps until a notification or a spurious wake-up. Also returns whether `timeout` has passed instead.
+        /// Sleeps until a notification, a spurious wake-up or the `timeout`.
         pub(crate) fn wait<'a>(
             &self,
             guard: std::sync::MutexGuard<'a, T>,
             timeout: Option<Duration>,
-        ) -> (std::sync::MutexGuard<'a, T>, bool) {
+        ) -> std::sync::MutexGuard<'a, T> {
             let Some(timeout) = timeout else {
                 let woken = self.changed.wait(guard);
-                return (woken.unwrap_or_else(PoisonError::into_inner), false);
+                return woken.unwrap_or_else(PoisonError::into_inner);
             };
             let woken = self.changed.wait_timeout(guard, timeout);
-            let (guard, result) = woken.unwrap_or_else(PoisonError::into_inner);
-            (guard, result.timed_out())
+            let (guard, _) = woken.unwrap_or_else(PoisonError::into_inner);
+            guard
         }
 
         pub(crate) fn notify_one(&self) {
@@ -192,8 +192,8 @@ mod model {
             &self,
             guard: MutexGuard<'a, T>,
             _timeout: Option<std::time::Duration>,
-        ) -> (MutexGuard<'a, T>, bool) {
-            (self.changed.wait(guard).unwrap(), false)
+        ) -> MutexGuard<'a, T> {
+            self.changed.wait(guard).unwrap()
         }
 
         pub(crate) fn notify_one(&self) {

@@ -6,7 +6,8 @@
 //! the waiter sleeps until it is woken.
 //!
 //! A running thread may overtake a sleeper, which keeps the lock busy while the sleeper wakes up. A sleeper that has
-//! been overtaken [`MAX_LOSSES`] times is *starving*: the next holder to leave hands the gate over without opening it.
+//! found the gate closed [`MAX_LOSSES`] times is *starving*: the next holder to leave hands the gate over without
+//! opening it. An event loop looks at short intervals, so it waits for one large batch, and not for several.
 //!
 //! Invariants: at most one thread is inside. While a thread sleeps, the state is `CONTENDED`, or another waiter has
 //! been woken and will set that state before it enters, sleeps or gives up. A gate that was handed over is taken by a
@@ -51,8 +52,8 @@ pub(crate) struct Pass<'a>(&'a Gate);
 /// The result of one attempt to sleep.
 enum Wake {
     Entered,
-    Notified,
-    TimedOut,
+    /// It was woken, or its interval has passed, and it must compete for the gate again.
+    Closed,
 }
 
 impl Default for Gate {
@@ -106,8 +107,7 @@ impl Gate {
             match self.sleep(losses >= MAX_LOSSES, interval, gives_up) {
                 None => return false,
                 Some(Wake::Entered) => return true,
-                Some(Wake::Notified) => losses += 1,
-                Some(Wake::TimedOut) => {}
+                Some(Wake::Closed) => losses += 1,
             }
             // The holder that woke this thread has cleared the state, but others may still be sleeping.
             closed = CONTENDED;
@@ -140,16 +140,13 @@ impl Gate {
         }
         sleepers.count += 1;
         sleepers.starving += usize::from(is_starving);
-        let (mut sleepers, is_timed_out) = self.sleepers.wait(sleepers, interval);
+        let mut sleepers = self.sleepers.wait(sleepers, interval);
         sleepers.count -= 1;
         sleepers.starving -= usize::from(is_starving);
         if is_starving && std::mem::take(&mut sleepers.is_handed_over) {
             return Some(Wake::Entered);
         }
-        if is_timed_out {
-            return Some(Wake::TimedOut);
-        }
-        Some(Wake::Notified)
+        Some(Wake::Closed)
     }
 
     #[cold]
