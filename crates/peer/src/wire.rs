@@ -23,8 +23,10 @@ use crate::stats::{Counters, add};
 pub(crate) const FLUSH_THRESHOLD_BYTES: usize = 64 << 10;
 /// Bodies up to this length are copied into the output buffer.
 const MAX_COPY_BYTES: usize = 8 << 10;
-/// Minimum free space in the input buffer before a read.
+/// The size of a new input buffer.
 const READ_BYTES: usize = 32 << 10;
+/// The input buffer is used until it has less room than this.
+const MIN_READ_BYTES: usize = 8 << 10;
 /// Minimum growth step of the input buffer for a large frame. Beyond this size the buffer doubles, so memory use
 /// follows the bytes received and not the announced length.
 const GROWTH_BYTES: usize = 1 << 20;
@@ -200,8 +202,12 @@ impl FramedConnection {
                 }
                 Decoded::More(more) => more,
             };
-            let growth = self.read_buffer.len().max(GROWTH_BYTES);
-            self.read_buffer.reserve(more.min(growth).max(READ_BYTES));
+            let wanted = more.min(self.read_buffer.len().max(GROWTH_BYTES));
+            // Frames share the buffer, so making room usually takes a new one.
+            let room = self.read_buffer.capacity() - self.read_buffer.len();
+            if room < wanted.max(MIN_READ_BYTES) {
+                self.read_buffer.reserve(wanted.max(READ_BYTES));
+            }
             let read = pin!(self.io.read_buf(&mut self.read_buffer)).poll(cx);
             let read = match ready!(read) {
                 // rustls returns this error when the peer closes without `close_notify`.

@@ -62,6 +62,9 @@ pub const MAX_REQUIREMENTS: usize = 1 << 16;
 /// Maximum encoded size of a write, in bytes.
 pub const MAX_WRITE_BYTES: usize = MAX_BATCH_BYTES + (64 << 20);
 
+/// The largest size of an encoded condition, without its key.
+const MAX_CONDITION_BYTES: usize = 20;
+
 /// The time of a comparison marker.
 const COMPARISON_MARKER_MS: u64 = 1;
 
@@ -99,7 +102,12 @@ impl Write {
     /// Encodes a batch with its conditions and its read set. If the read set has changed, the outcome is that of a
     /// failed condition after the last one.
     pub fn batch(batch: &mut WriteBatch) -> Self {
-        let mut header = Vec::new();
+        let conditions = batch.requirements().iter();
+        let condition_bytes: usize = conditions
+            .map(|it| it.key.len() + MAX_CONDITION_BYTES)
+            .sum();
+        let mut header =
+            Vec::with_capacity(MAX_HEADER_BYTES + condition_bytes + batch.encoded_len());
         if let Some(reads) = batch.read_set() {
             let mut encoded = Vec::new();
             reads.put(&mut encoded);
@@ -289,6 +297,13 @@ impl Write {
 
     /// A reader of the write's operations, if it is a batch.
     pub fn batch_reader(&self) -> Option<BatchReader<'_>> {
+        if let [KIND_BATCH, body @ ..] = &self.bytes[..] {
+            let mut r = Reader::new(body);
+            for _ in 0..r.varint_u64()? {
+                get_requirement(&mut r)?;
+            }
+            return BatchReader::new(r.rest()).ok();
+        }
         let (_, batch) = self.parse()?.into_batch()?;
         Some(batch)
     }
@@ -547,15 +562,17 @@ impl<'a> Parsed<'a> {
     }
 }
 
+fn get_requirement<'a>(r: &mut Reader<'a>) -> Option<(NamespaceId, &'a [u8], Condition)> {
+    Some((NamespaceId(r.varint_u32()?), r.bytes()?, Condition::get(r)?))
+}
+
 fn get_requirements(r: &mut Reader<'_>) -> Option<Vec<Requirement>> {
     let mut requirements = Vec::new();
     for _ in 0..r.varint_u64().filter(|&n| n <= MAX_REQUIREMENTS as u64)? {
-        let namespace = NamespaceId(r.varint_u32()?);
-        let key = r.bytes()?.to_vec();
-        let condition = Condition::get(r)?;
+        let (namespace, key, condition) = get_requirement(r)?;
         requirements.push(Requirement {
             namespace,
-            key,
+            key: key.to_vec(),
             condition,
         });
     }
@@ -740,10 +757,11 @@ impl<'a> Command<'a> {
 
     /// Parses the writes.
     pub(crate) fn parse(&self) -> Result<Vec<Logged<'a>>, DecodeError> {
-        self.writes
-            .iter()
-            .map(|write| Logged::read(write))
-            .collect()
+        let mut parsed = Vec::with_capacity(self.writes.len());
+        for write in &self.writes {
+            parsed.push(Logged::read(write)?);
+        }
+        Ok(parsed)
     }
 
     /// The conditions whose keys a node reads when it applies the command. Leaves out malformed writes.

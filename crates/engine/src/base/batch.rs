@@ -411,6 +411,7 @@ impl WriteBatch {
             u32::MAX as usize - 1,
             self.count as usize + 1,
         )?;
+        self.encoded.reserve(max_len);
         self.encoded.push(kind as u8);
         codec::put_varint_u32(&mut self.encoded, namespace.id.0);
         codec::put_varint_u32(&mut self.encoded, key.len() as u32);

@@ -140,6 +140,9 @@ impl CommandList {
     /// Appends a command by its index in the command table. An index beyond the service's table denotes a command of
     /// the front end, which is skipped at run time but keeps its position among the replies.
     pub fn push(&mut self, row: u16, args: Args<'_>) {
+        if self.bytes.capacity() == 0 {
+            self.bytes.reserve(args.iter().map(<[u8]>::len).sum());
+        }
         for arg in args.iter() {
             let from = self.bytes.len() as u32;
             self.bytes.extend_from_slice(arg);

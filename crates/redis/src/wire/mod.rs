@@ -327,7 +327,9 @@ pub fn decode_request(
 
 /// Encodes an answer, without the events of `omitted_class`.
 pub fn encode_answer(answer: &AttemptResult, is_version_1: bool, omitted_class: u32) -> Vec<u8> {
-    let mut out = vec![if is_version_1 { VERSION_1 } else { VERSION }];
+    const USUAL_BYTES: usize = 64;
+    let mut out = Vec::with_capacity(USUAL_BYTES);
+    put_u8(&mut out, if is_version_1 { VERSION_1 } else { VERSION });
     match answer {
         Ok(None) => put_u8(&mut out, ANSWER_NOT_RUN),
         Ok(Some(response)) if response.is_aborted => put_u8(&mut out, ANSWER_ABORTED),

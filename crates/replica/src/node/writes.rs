@@ -275,7 +275,7 @@ impl Inner {
             return self.writes.take_if(|pending| pending.writes.is_empty());
         }
         let mut queue = self.writes.queue.items.lock();
-        let mut taken = Vec::new();
+        let mut taken = Vec::with_capacity(queue.len().min(MAX_BATCH_WRITES));
         let (mut bytes, mut count) = (0, 0);
         while let Some(next) = queue.pop_front() {
             self.writes.bytes.fetch_sub(next.bytes, Ordering::AcqRel);

@@ -18,6 +18,8 @@ use firn_replica::wire::{Reader, Wire};
 use firn_store::error::Result;
 
 const VERSION: u8 = 1;
+/// Most messages are no longer than this.
+const USUAL_BYTES: usize = 120;
 
 /// The call that asks the leader to raise the cluster's format version to that of shards.
 pub const UPGRADE_FOR_SHARDS: u8 = 0xfc;
@@ -222,7 +224,8 @@ pub(crate) struct Header {
 }
 
 pub(crate) fn encode_request<C: Call>(sender: ShardId, call: &C) -> Vec<u8> {
-    let mut out = vec![VERSION, C::KIND];
+    let mut out = Vec::with_capacity(USUAL_BYTES);
+    out.extend([VERSION, C::KIND]);
     call.put(&mut out);
     out.extend(sender.to_le_bytes());
     out
@@ -236,7 +239,8 @@ pub(crate) fn split_request(request: &[u8]) -> Option<(u8, ShardId, &[u8])> {
 }
 
 pub(crate) fn encode_response<R: Wire>(header: Header, result: &Result<R>) -> Vec<u8> {
-    let mut out = vec![VERSION];
+    let mut out = Vec::with_capacity(USUAL_BYTES);
+    out.push(VERSION);
     ((header.leader, header.leader_address), header.version).put(&mut out);
     result.put(&mut out);
     out
