@@ -25,9 +25,10 @@
 //!    lies below and leaves readers only one extra run.
 //! 4. *Expiry.* An SSTable is rewritten in place if half of it has expired, or if its expired entries slow down scans.
 //!    L0 is treated as a single unit.
-//! 5. *Blob garbage.* An SSTable that references a blob file with too much garbage is rewritten in place, which
+//! 5. *Hidden bytes.* Files whose entries overwrite or delete much older data are compacted downwards (see `hidden`).
+//!    That comes first, so that a collection does not move values that are overwritten already.
+//! 6. *Blob garbage.* An SSTable that references a blob file with too much garbage is rewritten in place, which
 //!    relocates a bounded amount of live values. With much debt, this competes with the sizes (see `garbage`).
-//! 6. *Hidden bytes.* Files whose entries overwrite or delete much older data are compacted downwards (see `hidden`).
 //! 7. *Old versions.* A file with many versions that were kept for a snapshot is rewritten in place after its end.
 //! 8. *Form.* Tiny neighbours are merged, and a file of the last level gets the configured compression (see `rewrite`).
 //!
@@ -333,8 +334,8 @@ fn most_urgent<T, B>(picker: &Picker<'_, T, B>, victims: &Victims) -> Option<Pla
         .or_else(|| picker.plan_tombstones(reserved_level))
         .or_else(|| picker.plan_reads(reserved_level))
         .or_else(|| picker.plan_expired(reserved_level))
-        .or_else(|| picker.plan_collection(victims, reserved_level))
         .or_else(|| picker.plan_hidden(reserved_level))
+        .or_else(|| picker.plan_collection(victims, reserved_level))
         .or_else(|| picker.plan_old_versions(reserved_level))
         .or_else(|| picker.plan_tiny_files())
         .or_else(|| picker.plan_other_compression())

@@ -136,7 +136,12 @@ fn pick_among(
         };
         drop(state);
         let set_aside = core.set_aside.files_of(id);
-        let debt_bytes = tree.collection_debt();
+        // Writers are slowed for the debt of all trees, so that is what makes a collection urgent.
+        let debt_bytes = if tree.collection_debt() > 0 {
+            core.collection_debt()
+        } else {
+            0
+        };
         let victims = Victims::choose(&levels, &options, is_quiet, debt_bytes, &set_aside);
         let plan = pick::pick_with(
             &levels,

@@ -37,6 +37,10 @@ impl Core {
 
     /// Adds the debt for a flush.
     pub(crate) fn add_collection_debt(&self, tree: &Tree, table_bytes: u64, blob_bytes: u64) {
+        if tree.is_reserved.load(Ordering::Acquire) {
+            // A manual compaction keeps collections away, so slowing writers would not help them.
+            return;
+        }
         let ratio = self.settings.given.blob_garbage_ratio;
         let effort = garbage::effort(&tree.state().levels, ratio);
         let max_debt = (self.settings.memtable_bytes as f64 * MAX_COLLECTION_DEBT) as i64;
