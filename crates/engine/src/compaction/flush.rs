@@ -23,8 +23,8 @@ use crate::base::event::Event;
 use crate::base::key::{Kind, Trailer};
 use crate::compaction::drop::{Decision, DropFilter, surviving_range_tombstones};
 use crate::compaction::output::{OutputOptions, Outputs, Written};
-use crate::compaction::reclaim;
-use crate::compaction::survey;
+use crate::compaction::paced_file::Pacing;
+use crate::compaction::{reclaim, survey};
 use crate::core::Core;
 use crate::table::iterator::InternalIterator;
 use crate::tree::version::edit::{Op, VersionEdit};
@@ -122,6 +122,7 @@ pub(crate) fn write(core: &Arc<Core>, tree: &Tree, immutable: &Immutable) -> Res
     };
     let surviving = surviving_range_tombstones(&tombstones, &visible_at, |_, _| false);
     let mut outputs = Outputs::of(core, options, surviving)?;
+    outputs.set_pacing(Pacing::Flush(core));
     if core.external.is_some() {
         outputs.share_blob_file();
     }

@@ -12,6 +12,7 @@ use crate::base::options::LEVELS;
 use crate::base::planted::{self, Bug};
 use crate::compaction::drop::{Decision, DropFilter, DropReason, surviving_range_tombstones};
 use crate::compaction::output::{OutputOptions, Outputs, Written, bad_value};
+use crate::compaction::paced_file::Pacing;
 use crate::compaction::pick::Plan;
 use crate::compaction::pick::garbage::Moves;
 use crate::compaction::relocate::Relocator;
@@ -92,7 +93,7 @@ pub(super) fn merge(core: &Arc<Core>, job: &Compaction, part: &Part<'_>) -> Resu
         is_dropped
     });
     let mut outputs = Outputs::of(core, options, surviving)?;
-    outputs.sync_in_slices(&core.pacer);
+    outputs.set_pacing(Pacing::Compaction(core));
     let mut grandparents = Grandparents::new(plan, part.start, core.settings.sstable_bytes);
     let mut relocator = Relocator::new(core, &job.tree, &job.levels, &job.moves);
     let mut merged = Merged::default();

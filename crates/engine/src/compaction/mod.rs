@@ -4,10 +4,12 @@
 //! which entries are obsolete, all without I/O. [`scheduler`] schedules the jobs that [`flush`] and [`run`] execute.
 
 mod bisect;
+mod disk_share;
 pub mod drop;
 pub mod flush;
 mod merge;
 pub mod output;
+mod paced_file;
 pub mod pacing;
 pub(crate) mod parts;
 pub mod pick;

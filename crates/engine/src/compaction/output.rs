@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use firn_io::Env;
-use firn_io::fs::{File, OpenMode};
+use firn_io::fs::OpenMode;
 
 use crate::base::error::{Error, Result};
 use crate::base::filenames;
 use crate::base::key::{FileId, Kind, NamespaceId, Trailer};
 use crate::base::options::Compression;
-use crate::compaction::pacing::Pacer;
+use crate::compaction::paced_file::{PacedFile, Pacing};
 use crate::core::{Core, remove_quietly};
 use crate::table::blob::{BlobFile, BlobPointer, BlobRecord, BlobWriter};
 use crate::table::range_del::RangeTombstones;
@@ -78,7 +78,7 @@ impl<'a> OutputContext<'a> {
 struct OpenTable {
     id: FileId,
     writer: TableWriter,
-    progress: Progress,
+    progress: PacedFile,
     /// Start of the table's key range; `None` for the first table.
     start: Option<Vec<u8>>,
 }
@@ -87,7 +87,7 @@ struct OpenTable {
 struct OpenBlob {
     id: FileId,
     writer: BlobWriter,
-    progress: Progress,
+    progress: PacedFile,
     value_bytes: u64,
 }
 
@@ -125,50 +125,7 @@ pub struct Outputs<'a> {
     scratch: Vec<u8>,
     /// Whether the blob file's number is derived from its contents.
     blob_is_shared: bool,
-    /// Decides how much is written between two syncs. Without it, a file is synced only when it is complete.
-    pacer: Option<&'a Pacer>,
-}
-
-/// A file being written, and how much of it has been synced.
-struct Progress {
-    file: Arc<dyn File>,
-    synced_bytes: u64,
-}
-
-impl Progress {
-    fn of(file: &Arc<dyn File>) -> Self {
-        Self {
-            file: Arc::clone(file),
-            synced_bytes: 0,
-        }
-    }
-
-    /// Syncs the file, which has grown to `bytes`, if a slice is complete.
-    #[inline]
-    fn sync_slice(&mut self, env: &Env, pacer: Option<&Pacer>, bytes: u64) -> Result<()> {
-        let unsynced = bytes.saturating_sub(self.synced_bytes);
-        if pacer.is_some_and(|pacer| unsynced >= pacer.sync_slice_bytes()) {
-            self.timed(env, pacer, bytes, || Ok(self.file.sync_data()?))?;
-            self.synced_bytes = bytes;
-        }
-        Ok(())
-    }
-
-    /// Runs `sync`, which makes the first `bytes` durable, and tells the pacer how long that took.
-    fn timed<T>(
-        &self,
-        env: &Env,
-        pacer: Option<&Pacer>,
-        bytes: u64,
-        sync: impl FnOnce() -> Result<T>,
-    ) -> Result<T> {
-        let Some(pacer) = pacer else { return sync() };
-        let started = env.clock.monotonic();
-        let result = sync()?;
-        let time = env.clock.monotonic().saturating_sub(started);
-        pacer.note_sync(bytes.saturating_sub(self.synced_bytes), time);
-        Ok(result)
-    }
+    pacing: Pacing<'a>,
 }
 
 impl std::fmt::Debug for Outputs<'_> {
@@ -200,7 +157,7 @@ impl<'a> Outputs<'a> {
             written: Written::default(),
             scratch: Vec::new(),
             blob_is_shared: false,
-            pacer: None,
+            pacing: Pacing::None,
         }
     }
 
@@ -220,9 +177,8 @@ impl<'a> Outputs<'a> {
         Ok(outputs)
     }
 
-    /// Syncs the files in slices while `pacer` finds the disk slow.
-    pub(crate) fn sync_in_slices(&mut self, pacer: &'a Pacer) {
-        self.pacer = Some(pacer);
+    pub(super) fn set_pacing(&mut self, pacing: Pacing<'a>) {
+        self.pacing = pacing;
     }
 
     /// Derives the blob file's number from its contents ([`FileId::from_contents`]), so that all replicas that write
@@ -323,8 +279,7 @@ impl<'a> Outputs<'a> {
         self.written.blob_value_bytes += value_bytes;
         blob.value_bytes += value_bytes;
         let pointer = append(&mut blob.writer)?;
-        blob.progress
-            .sync_slice(self.context.env, self.pacer, blob.value_bytes)?;
+        blob.progress.grow_to(self.pacing, blob.writer.bytes())?;
         Ok(pointer)
     }
 
@@ -333,7 +288,7 @@ impl<'a> Outputs<'a> {
         let file = self.context.env.fs.open(&path, OpenMode::CreateNew)?;
         // Record the path only after creating the file, so that cleanup never deletes an existing one.
         self.paths.push(path);
-        let progress = Progress::of(&file);
+        let progress = PacedFile::of(&file);
         let writer = BlobWriter::new(file, id, self.options.table.compression)?;
         self.blob = Some(OpenBlob {
             id,
@@ -348,10 +303,9 @@ impl<'a> Outputs<'a> {
         let Some(blob) = self.blob.take() else {
             return Ok(());
         };
+        let bytes = blob.writer.bytes();
         let finish = || blob.writer.finish();
-        let summary =
-            blob.progress
-                .timed(self.context.env, self.pacer, blob.value_bytes, finish)?;
+        let summary = blob.progress.timed(self.pacing, bytes, finish)?;
         self.written.bytes += summary.file_bytes;
         self.written.blobs.push(BlobMeta {
             id: blob.id,
@@ -376,9 +330,7 @@ impl<'a> Outputs<'a> {
         if let Some(table) = &mut self.table {
             table.writer.add(key, trailer, value)?;
             let bytes = table.writer.estimated_bytes();
-            table
-                .progress
-                .sync_slice(self.context.env, self.pacer, bytes)?;
+            table.progress.grow_to(self.pacing, bytes)?;
         }
         if self.last_key != key {
             self.last_key.clear();
@@ -407,7 +359,7 @@ impl<'a> Outputs<'a> {
         let path = filenames::sstable_path(self.context.dir, id);
         let file = self.context.env.fs.open(&path, OpenMode::CreateNew)?;
         self.paths.push(path);
-        let progress = Progress::of(&file);
+        let progress = PacedFile::of(&file);
         let mut writer = TableWriter::with_format(file, self.options.table, self.format)?;
         if let Some(training) = self.training.take() {
             writer.continue_training(training);
@@ -436,9 +388,7 @@ impl<'a> Outputs<'a> {
         self.training = table.writer.take_training();
         let bytes = table.writer.estimated_bytes();
         let finish = || table.writer.finish();
-        let summary = table
-            .progress
-            .timed(self.context.env, self.pacer, bytes, finish)?;
+        let summary = table.progress.timed(self.pacing, bytes, finish)?;
         self.written.bytes += summary.file_bytes;
         self.written.tables.push(file_meta(table.id, summary));
         self.next_start = next.map(<[u8]>::to_vec);

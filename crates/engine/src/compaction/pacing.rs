@@ -21,7 +21,8 @@
 //! 5. A write is admitted once the earlier writes are paid for, whatever its own size, and is charged afterwards. A
 //!    writer that may wait reserves its turn with [`Pacer::delay_for`]. One that may not asks `Pacer::try_admit`.
 //! 6. On a slow disk, compactions sync their output in slices (`Pacer::sync_slice_bytes`), so that the syncs of the WAL
-//!    and of flushes do not queue behind whole files.
+//!    and of flushes do not queue behind whole files. Unless writers need it all, background work also leaves a
+//!    part of such a disk unused (see `disk_share`).
 //! 7. The debt of blob garbage collection has a knee too. Above it, the limit falls from the incoming rate as the debt
 //!    grows. That debt is paid continuously, so the limit settles without an integral term.
 //!
@@ -36,6 +37,8 @@ use std::time::Duration;
 
 use firn_io::clock::Clock;
 use parking_lot::Mutex;
+
+use crate::compaction::disk_share::{DiskShare, Writers};
 
 /// L0 file count at which throttling begins, as a multiple of the compaction trigger. RocksDB uses the same ratio.
 const L0_KNEE: f64 = 5.0;
@@ -165,6 +168,7 @@ impl Drain {
 #[derive(Debug, Default)]
 struct State {
     drain: Drain,
+    disk_share: DiskShare,
     /// Bytes of all batches up to the last update.
     written_bytes: u64,
     load: Load,
@@ -257,6 +261,25 @@ impl Pacer {
         Duration::ZERO
     }
 
+    /// Counts `bytes` that a flush or compaction has written, and returns how long it should sleep. `written_bytes` are
+    /// those of all batches so far.
+    pub(crate) fn charge_background(&self, bytes: u64, written_bytes: u64) -> Duration {
+        let writers = Writers {
+            written_bytes,
+            max_rate: self.rate(),
+        };
+        let mut state = self.state.lock();
+        let delay = state
+            .disk_share
+            .charge(bytes, writers, self.clock.monotonic());
+        let is_flush_behind = state.load.waiting_memtable_bytes as f64 > self.memtable_bytes;
+        if is_flush_behind {
+            Duration::ZERO
+        } else {
+            delay
+        }
+    }
+
     /// How many bytes a compaction may write between two syncs.
     pub(crate) fn sync_slice_bytes(&self) -> u64 {
         self.sync_slice_bytes.load(Ordering::Relaxed)
@@ -266,6 +289,9 @@ impl Pacer {
     pub(crate) fn note_sync(&self, bytes: u64, time: Duration) {
         let smallest = ((self.memtable_bytes / SLICES_PER_MEMTABLE) as u64).max(MIN_SLICE_BYTES);
         let slice = self.sync_slice_bytes();
+        if time > SLOW_SYNC {
+            self.state.lock().disk_share.note_slow_sync(time);
+        }
         let next = if time > SLOW_SYNC {
             slice.min(bytes) / 2
         } else if time < SLOW_SYNC / 4 && bytes >= slice {
