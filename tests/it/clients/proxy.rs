@@ -50,15 +50,18 @@ impl Proxy {
 
     /// Replaces the script, and returns the first line of each request since the last call.
     pub(super) fn script(&self, steps: &str) -> Vec<String> {
+        let mut lines = self.request_lines.lock().unwrap();
         *self.steps.lock().unwrap() = steps.split_terminator(',').map(Into::into).collect();
-        std::mem::take(&mut self.request_lines.lock().unwrap())
+        std::mem::take(&mut lines)
     }
 
     fn step_for(&self, request_line: &str) -> Option<String> {
         if request_line.starts_with("GET /livez ") {
             return None;
         }
-        self.request_lines.lock().unwrap().push(request_line.into());
+        // Keep the lock, so that a request is recorded under the script whose step it takes.
+        let mut lines = self.request_lines.lock().unwrap();
+        lines.push(request_line.into());
         self.steps.lock().unwrap().pop_front()
     }
 

@@ -75,7 +75,12 @@ async fn a_write_that_waits_on_the_leader_runs_to_its_end() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_that_waits_in_another_shard_runs_to_its_end() {
-    let store = Store::split_at_m([1, 1]).await;
+    // A node that stalls for an election timeout cancels the requests of clients that have left.
+    let store = Store::configured(&[1, 1], |_, config| {
+        config.election_timeout = Duration::from_secs(4)
+    })
+    .await;
+    store.move_range("default", "m", "", 1).await;
     leave_behind_a_reservation(&store, (0, 0), (1, 0)).await;
 }
 

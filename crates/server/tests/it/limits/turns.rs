@@ -112,7 +112,8 @@ async fn the_body_of_a_refused_request_is_no_request() {
     stream.write_all(head.as_bytes()).await.unwrap();
     stream.read_to_end(&mut Vec::new()).await.unwrap();
     stream.write_all(&body).await.unwrap();
-    stream.shutdown().await.unwrap();
+    // The server discards input for only a second. After that, the body resets the connection.
+    let _ = stream.shutdown().await;
     for _ in 0..5 {
         assert_eq!(server.put("/v1/keys/b", b"later").await.status, 204);
     }
