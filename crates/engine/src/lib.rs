@@ -85,17 +85,16 @@
 // `base::filenames`, `base::directory`, `base::dir_lock`, `base::event`, `base::read_set`, `base::batch`,
 // `table::range_del`, `table::iterator`, `table::lookup_counts`, `table::cache`, `table::memtable`,
 // `table::file_writer`, `table::file_reader`, `table::sstable`, `table::blob`, `table::merge`, `tree::version`,
-// `tree::read_debt`, `tree::deleted_ranges`, `compaction::pick`, `compaction::pacing`, `compaction::drop`, `tree`,
-// `tree::trees`, `tree::schedule_state`, `compaction::set_aside`, `core::publish`, `core::expiry_horizon`,
-// `core::snapshot`, `core::watched_reads`, `core::reservations`, `core::group`, `core::gate`, `core::changefeed`,
-// `state_machine::deadlines`, `state_machine::state`, `core`,
-// `read::value`, `read`, `read::multi_get`, `read::unchanged`, `read::watch`,
-// `compaction::reclaim`, `compaction::bisect`, `compaction::survey`, `compaction::output`, `compaction::flush`,
-// `compaction::warm`, `compaction::relocate`, `compaction::merge`, `compaction::parts`, `compaction::split`,
-// `state_machine::flush`,
+// `tree::read_debt`, `tree::deleted_ranges`, `compaction::pick`, `compaction::disk_share`, `compaction::pacing`,
+// `compaction::drop`, `tree`, `tree::trees`, `tree::schedule_state`, `compaction::set_aside`, `core::publish`,
+// `core::expiry_horizon`, `core::snapshot`, `core::watched_reads`, `core::reservations`, `core::group`, `core::gate`,
+// `core::changefeed`, `state_machine::deadlines`, `state_machine::state`, `core`, `read::value`, `read`,
+// `read::multi_get`, `read::unchanged`, `read::watch`, `compaction::reclaim`, `compaction::bisect`,
+// `compaction::survey`, `compaction::paced_file`, `compaction::output`, `compaction::flush`, `compaction::warm`,
+// `compaction::relocate`, `compaction::merge`, `compaction::parts`, `compaction::split`, `state_machine::flush`,
 // `state_machine::wal_check`, `compaction::run`, `compaction::scheduler`, `commit`, `integrity::verify`,
-// `integrity::peer_repair`, `integrity::checkpoint`, `state_machine::apply`, `integrity::repair`,
-// `integrity::inspect`, `integrity::recovery`, `db`, `transaction`.
+// `integrity::peer_repair`, `integrity::checkpoint`, `state_machine::apply`, `integrity::repair`, `integrity::inspect`,
+// `integrity::recovery`, `db`, `transaction`.
 
 #![deny(missing_docs)]
 
