@@ -405,6 +405,7 @@ fn replica_messages() -> Vec<Seed> {
         previous: None,
         committed: None,
         entries: replica_log().into_iter().map(|(_, entry)| entry).collect(),
+        waives_lease: false,
     };
     let vote_request = message::VoteRequest {
         vote,

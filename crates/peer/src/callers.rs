@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::frame::{Frame, Kind};
 use crate::handshake::{ClusterId, Hello};
+use crate::presence::Presence;
 use crate::shard_link;
 
 /// The node ID in a hello that only tests an address. No node has it.
@@ -57,6 +58,7 @@ impl Caller {
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
     pub(crate) last: Mutex<Option<Caller>>,
+    pub(crate) presence: Presence,
     /// The clusters whose callers are told that this one has replaced them.
     pub(crate) predecessors: Mutex<BTreeSet<ClusterId>>,
     /// The number of accepted hellos with this node's own ID and incarnation.

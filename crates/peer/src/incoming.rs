@@ -169,6 +169,9 @@ impl Drop for ConnectionSlot {
         if is_ours {
             connection_table.remove(&self.key);
         }
+        if let Caller::Member(node, _) = self.key {
+            self.acceptor.callers.presence.disconnected(node);
+        }
     }
 }
 
@@ -429,6 +432,9 @@ impl Acceptor {
         }
         if let Some(before) = connection_table.insert(key, Arc::clone(&close_signal)) {
             before.notify_one();
+        }
+        if let Caller::Member(node, _) = key {
+            self.callers.presence.connected(node);
         }
         Ok(ConnectionSlot {
             acceptor: Arc::clone(self),

@@ -27,11 +27,12 @@
 //! # Failure detection
 //!
 //! The caller pings each connection and closes it after [`PeerOptions::read_timeout`] without traffic. This detects a
-//! peer that went away without closing its socket, for example after a power failure.
+//! peer that went away without closing its socket, for example after a power failure. A peer whose process has ended is
+//! detected at once (see `presence`).
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `accept`, `frame`, `handshake`,
-//! `shard_link`, `callers`, `stats`, `incarnations`, `address_book`, `resolver`, `versions`, `tls`, `options`, `wire`,
-//! `outgoing`, `incoming`, `votes`, `doorbell`, `peers`.
+//! `shard_link`, `presence`, `callers`, `stats`, `incarnations`, `address_book`, `resolver`, `versions`, `tls`,
+//! `options`, `wire`, `outgoing`, `incoming`, `votes`, `doorbell`, `peers`.
 
 #![deny(missing_docs)]
 
@@ -46,6 +47,7 @@ mod incoming;
 mod options;
 mod outgoing;
 mod peers;
+mod presence;
 mod resolver;
 mod shard_link;
 mod stats;

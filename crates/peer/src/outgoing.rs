@@ -23,6 +23,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -49,6 +50,7 @@ use crate::handshake::{
 };
 use crate::incarnations::Incarnations;
 use crate::options::{ALPN, PeerOptions};
+use crate::presence::Dialed;
 use crate::resolver::{Resolver, look_up};
 use crate::shard_link::{self, node_number, store_field};
 use crate::stats::{Counters, Direction, Registry, add, set};
@@ -446,24 +448,9 @@ impl ChannelPool {
         self.reset_backoff(node);
     }
 
-    /// Checks that the node completes a handshake at the given address. Uses the bulk class, which is the least used.
+    /// Checks that the node completes a handshake at the given address.
     pub(crate) async fn probe(&self, at: &Peer) -> Result<(), TransportError> {
-        let channel = Channel {
-            peer: at.clone(),
-            order: 0,
-            class: Class::Bulk,
-            state: Mutex::new(ChannelState {
-                phase: Phase::Running,
-                failures: 0,
-                failed_connects: 0,
-                first_contact: FirstContact::Untried,
-                queue: VecDeque::new(),
-                queued_bytes: 0,
-                is_retired: true,
-            }),
-            wakeup: AtomicWaker::new(),
-            counters: Arc::default(),
-        };
+        let channel = Channel::for_probe(at);
         let target = PeerAddress {
             address: at.address.clone(),
             in_membership: false,
@@ -484,6 +471,38 @@ impl ChannelPool {
                 time_limit.as_millis()
             )),
         }
+    }
+
+    /// Makes one attempt to connect to a member, regardless of any backoff.
+    pub(crate) async fn dial(&self, peer: &Peer) -> Dialed {
+        let target = PeerAddress {
+            address: peer.address.clone(),
+            in_membership: true,
+            order: 0,
+        };
+        let dialing = async {
+            let found = self.resolver.resolve(&target.address).await;
+            let mut result = Dialed::Failed;
+            for socket in found.unwrap_or_default() {
+                if self.options.tls.is_none() && !self.options.allows_plaintext(socket) {
+                    continue;
+                }
+                match TcpStream::connect(socket).await {
+                    Ok(stream) => {
+                        let channel = Channel::for_probe(peer);
+                        let answer = self.handshake(&channel, &target, stream).await;
+                        return answer.map_or(Dialed::Failed, |_| Dialed::Answered);
+                    }
+                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                        result = Dialed::Refused;
+                    }
+                    Err(_) => {}
+                }
+            }
+            result
+        };
+        let dialed = timeout(self.options.connect_timeout, dialing).await;
+        dialed.unwrap_or(Dialed::Failed)
     }
 
     async fn connect(&self, channel: &Channel) -> Result<(FramedConnection, Welcome), String> {
@@ -656,6 +675,26 @@ impl ChannelPool {
 }
 
 impl Channel {
+    /// A channel for one handshake. Uses the bulk class, which is the least used.
+    fn for_probe(at: &Peer) -> Self {
+        Self {
+            peer: at.clone(),
+            order: 0,
+            class: Class::Bulk,
+            state: Mutex::new(ChannelState {
+                phase: Phase::Running,
+                failures: 0,
+                failed_connects: 0,
+                first_contact: FirstContact::Untried,
+                queue: VecDeque::new(),
+                queued_bytes: 0,
+                is_retired: true,
+            }),
+            wakeup: AtomicWaker::new(),
+            counters: Arc::default(),
+        }
+    }
+
     /// Closes the connection once all queued requests have been sent and answered.
     fn retire(&self) {
         self.state.lock().is_retired = true;

@@ -237,6 +237,18 @@ impl Transport for Peers {
         Box::pin(async move { channels.probe(&at).await })
     }
 
+    fn gone(&self, peer: &Peer) -> BoxFuture<'static, ()> {
+        let channels = Arc::clone(&self.channels);
+        let callers = Arc::clone(&self.callers);
+        let peer = peer.clone();
+        Box::pin(async move {
+            callers
+                .presence
+                .gone(peer.id, || channels.dial(&peer))
+                .await
+        })
+    }
+
     fn raise_min_version(&self, version: u16) {
         self.versions.raise_min_version(version);
     }

@@ -56,7 +56,8 @@
 //! `outcome`, `request_id`, `receipts`, `observation`, `condition_keys`, `index_marks`, `shard`, `full_disk`,
 //! `command`, `history`, `digest`, `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`,
 //! `version_gap`, `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`,
-//! `raft::errors`, `raft::patience`, `raft::log`, `raft::machine`, `raft::learners`, `raft::net`, `replicator`, `node`.
+//! `raft::errors`, `raft::patience`, `raft::log`, `raft::machine`, `raft::learners`, `raft::lease`, `raft::net`,
+//! `replicator`, `node`.
 
 #![deny(missing_docs)]
 
@@ -102,7 +103,9 @@ pub mod wire;
 pub use crate::clock_offset::FILE as LAG_FILE;
 pub use crate::command::Write;
 pub use crate::error::{Error, Result};
-pub use crate::node::{DiskHealth, Node, NodeEnv, NodeOptions, NodeStats, NodeThread, Timing};
+pub use crate::node::{
+    DiskHealth, Leadership, Node, NodeEnv, NodeOptions, NodeStats, NodeThread, Timing,
+};
 pub use crate::outcome::Outcome;
 pub use crate::replicator::{
     MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written,

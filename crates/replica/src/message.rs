@@ -72,6 +72,8 @@ const KIND_DIGEST: u8 = 19;
 const KIND_COMPARISON: u8 = 20;
 /// The kind of [`Request::VoterCount`] and of its answer.
 const KIND_VOTER_COUNT: u8 = 25;
+/// The kind of a [`Request::Append`] that waives the lease.
+const KIND_APPEND_WITHOUT_LEASE: u8 = 26;
 
 /// What a node tells the leader about its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -107,6 +109,9 @@ pub struct AppendRequest {
     pub committed: Option<LogId>,
     /// Consecutive entries to append.
     pub entries: Vec<Entry>,
+    /// Whether the leader does without the follower's promise to elect nobody for an election timeout. Older builds
+    /// refuse such a request as malformed.
+    pub waives_lease: bool,
 }
 
 /// Raft's `RequestVote`, also used for pre-votes.
@@ -565,7 +570,12 @@ impl Request {
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Append(append) => {
-                let mut out = begin(1);
+                let kind = if append.waives_lease {
+                    KIND_APPEND_WITHOUT_LEASE
+                } else {
+                    1
+                };
+                let mut out = begin(kind);
                 append.vote.put(&mut out);
                 put_id(&mut out, &append.previous);
                 put_id(&mut out, &append.committed);
@@ -704,7 +714,7 @@ impl Request {
         const WHAT: &str = "request";
         let (kind, body) = split(WHAT, bytes)?;
         match kind {
-            1 => decode_append(bytes, body).map(Self::Append),
+            1 | KIND_APPEND_WITHOUT_LEASE => decode_append(kind, bytes, body).map(Self::Append),
             2 => decode_all(WHAT, body, VoteRequest::get).map(Self::Vote),
             3 => decode_all(WHAT, body, VoteRequest::get).map(Self::PreVote),
             4 => decode_all(WHAT, body, |r| {
@@ -799,7 +809,7 @@ impl Request {
     }
 }
 
-fn decode_append(bytes: &Bytes, body: &[u8]) -> Result<AppendRequest, DecodeError> {
+fn decode_append(kind: u8, bytes: &Bytes, body: &[u8]) -> Result<AppendRequest, DecodeError> {
     let mut parts = Vec::new();
     let mut append = decode_all("append request", body, |r| {
         let append = AppendRequest {
@@ -807,6 +817,7 @@ fn decode_append(bytes: &Bytes, body: &[u8]) -> Result<AppendRequest, DecodeErro
             previous: get_id(r)?,
             committed: get_id(r)?,
             entries: Vec::new(),
+            waives_lease: kind == KIND_APPEND_WITHOUT_LEASE,
         };
         for _ in 0..r.varint_u64()? {
             parts.push(slice_of(bytes, r.bytes()?));
@@ -1081,8 +1092,9 @@ mod tests {
             of(any_log_id()),
             vec(any_entry(), 0..4),
             0..1000_u64,
+            any::<bool>(),
         )
-            .prop_map(|(vote, committed, mut entries, first)| {
+            .prop_map(|(vote, committed, mut entries, first, waives_lease)| {
                 for (at, entry) in entries.iter_mut().enumerate() {
                     entry.id.index = first + at as u64;
                 }
@@ -1092,6 +1104,7 @@ mod tests {
                     previous,
                     committed,
                     entries,
+                    waives_lease,
                 }
             })
     }
@@ -1280,6 +1293,16 @@ mod tests {
         });
         let want = [1, 2, 0, 0, 0, 0, 3, 2, 1, 1, 1, 0xc8, 1, 0];
         assert_eq!(request.encode(), want);
+        for (waives_lease, kind) in [(false, 1), (true, 26)] {
+            let heartbeat = Request::Append(AppendRequest {
+                vote,
+                previous: None,
+                committed: None,
+                entries: Vec::new(),
+                waives_lease,
+            });
+            assert_eq!(heartbeat.encode(), [1, kind, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0]);
+        }
         let answer = Response::Append(AppendResponse::HigherVote(vote));
         assert_eq!(answer.encode(), [1, 1, 0, 0, 0, 0, 3, 3, 2, 1]);
         let range = KeyRange {
@@ -1407,6 +1430,7 @@ mod tests {
                 previous,
                 committed: None,
                 entries,
+                waives_lease: false,
             });
             Request::decode(&request.encode().into())
         };

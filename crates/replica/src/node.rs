@@ -10,7 +10,8 @@
 //!   expected shortly, the leader waits for them and keeps only one entry in flight (see `batching`). A follower
 //!   forwards its queue to the leader as one request. A write is forwarded only once, so it cannot loop between two
 //!   nodes that each believe the other is the leader.
-//! * *Failover.* If the response to a write is lost, the node finds out what became of it (see `settle`).
+//! * *Failover.* Followers notice that their leader has failed (see `leader_loss`) and replace it (see `election`). If
+//!   the response to a write is lost, the node finds out what became of it (see `settle`).
 //! * *Validation.* The leader reads the keys of conditions and checks read sets before it proposes a write, in the
 //!   background if that needs the disk (see `validation`).
 //! * *Reads.* Reads are queued too. One quorum round serves all reads that arrived before it started. Each read then
@@ -72,13 +73,16 @@ use crate::message::{Refusal, Response};
 use crate::node::comparison::Comparison;
 use crate::node::disk_health::DiskMonitor;
 use crate::node::disk_space::DiskSpace;
+use crate::node::election::Election;
 use crate::node::handover::Handover;
 use crate::node::history::History;
+use crate::node::leader_loss::LeaderWatch;
 use crate::node::reads::PendingRead;
 use crate::node::stall_detector::StallDetector;
 use crate::node::writes::{Source, Writes};
 use crate::outcome::Outcome;
 use crate::raft::config::{Types, log_id, membership};
+use crate::raft::lease::LeaseDemand;
 use crate::raft::machine::RaftMachine;
 use crate::raft::patience::Patience;
 use crate::raft::rt::LocalInstant;
@@ -98,11 +102,13 @@ mod comparison;
 mod contact;
 mod disk_health;
 mod disk_space;
+mod election;
 mod format_version;
 mod forward;
 mod handover;
 mod history;
 mod holds;
+mod leader_loss;
 mod maintenance;
 mod members;
 mod monitoring;
@@ -122,9 +128,11 @@ mod writes;
 pub use crate::node::disk_health::{DiskHealth, STALL_TIME};
 pub use crate::node::forward::{CallHandler, WriteGate};
 pub use crate::node::holds::{HoldCost, WriteHold};
+pub use crate::node::leader_loss::Leadership;
 pub use crate::node::options::{NodeEnv, NodeOptions};
 pub use crate::node::start::NodeThread;
 pub use crate::raft::config::Timing;
+pub use crate::raft::lease::LEASE_DEMAND_PERIOD;
 
 /// Maximum number of write entries that await a quorum at once. Each takes up to two requests of a follower's
 /// pipeline: its own, and the one that tells its commit.
@@ -260,6 +268,9 @@ struct Inner {
     /// ends the isolation at once, although this is updated only at intervals.
     isolated_term: AtomicU64,
     stall_detector: StallDetector,
+    leader_watch: LeaderWatch,
+    election: Election,
+    lease_demand: Arc<LeaseDemand>,
     patience: Arc<Patience>,
     disk_space: DiskSpace,
     disk_monitor: DiskMonitor,
@@ -545,6 +556,11 @@ fn written((id, outcomes): (LogId, Vec<Outcome>)) -> Result<Written> {
 }
 
 impl Inner {
+    /// The time on Raft's clock.
+    fn now(&self) -> LocalInstant {
+        LocalInstant::of(self.process.as_ref())
+    }
+
     fn monotonic(&self) -> Duration {
         self.node_env.env.clock.monotonic()
     }
@@ -618,24 +634,6 @@ impl Inner {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         (metrics.current_term, metrics.current_leader)
-    }
-
-    /// Waits until there is a leader and the term or the leader differs from `before`.
-    async fn new_leader(&self, before: (u64, Option<NodeId>)) {
-        let mut metrics = self.raft.metrics();
-        loop {
-            {
-                let now = metrics.borrow_watched();
-                let leader = now.current_leader;
-                if leader.is_some() && (now.current_term, leader) != before {
-                    return;
-                }
-            }
-            if metrics.changed().await.is_err() {
-                // Raft has stopped. The next attempt reports that.
-                return std::future::pending().await;
-            }
-        }
     }
 
     /// Runs blocking file I/O on the engine's executor and waits for the result.
@@ -770,7 +768,7 @@ impl Replicator for Node {
     fn confirm_lease(&self, point: &ReadPoint) -> BoxFuture<'_, Result<()>> {
         let confirmed = match point.lease_term {
             None => Ok(()),
-            Some(term) => match self.inner.lease_index() {
+            Some(term) => match self.inner.lease_index(ReadLevel::Lease) {
                 Ok((_, now)) if now == term => Ok(()),
                 Ok(_) => Err(Error::NotLeader { leader: None }),
                 Err(error) => Err(error),

@@ -108,6 +108,12 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Resolves when the node's process appears to have ended: its connections have closed, and its address refuses a
+    /// new one. A firewall can cause the same, so no guarantee may depend on this.
+    fn gone(&self, _node: &Peer) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
+    }
+
     /// Raises the minimum protocol version; never lowers it. Peers that support only older versions are refused with an
     /// explanation.
     fn raise_min_version(&self, _version: u16) {}

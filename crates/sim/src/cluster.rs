@@ -482,6 +482,9 @@ impl Cluster {
             None => machine.disk.fork(),
         };
         self.terminate(id, &running);
+        if power_loss.is_none() {
+            self.net.close_port(id);
+        }
     }
 
     /// Cuts a killed node's remaining tasks off from disk and network.

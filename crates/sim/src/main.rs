@@ -96,6 +96,7 @@ fn faults(text: &str) -> Result<BTreeSet<Fault>, String> {
             .chain(Fault::PARTIAL)
             .chain(Fault::SHARDED)
             .chain(Fault::OF_PIPELINES)
+            .chain([Fault::Refuse])
     };
     let find = |name: &str| {
         let known = all().find(|fault| fault.name() == name);

@@ -63,6 +63,7 @@ fn introduced_in(request: &Request) -> u16 {
         | Request::Digest(_)
         | Request::Comparison(_) => formats::NEWEST,
         Request::VouchedReadIndex { .. } => formats::NEWEST,
+        Request::Append(append) if append.waives_lease => formats::NEWEST,
         _ => 0,
     }
 }
@@ -73,6 +74,12 @@ struct State {
     nodes: BTreeMap<NodeId, (u64, Node)>,
     /// Blocked links, as `(from, to)`.
     cut: BTreeSet<(NodeId, NodeId)>,
+    /// The nodes whose machines run without their processes.
+    dead: BTreeSet<NodeId>,
+    /// Who takes a running node's process for gone, as `(observer, node)`.
+    refused: BTreeSet<(NodeId, NodeId)>,
+    /// Signalled when one of those two sets grows.
+    refusal: Arc<Notify>,
     /// The protocol version of each node's build. Nodes without an entry have the newest.
     versions: BTreeMap<NodeId, u16>,
     /// The minimum protocol version that each node accepts from peers.
@@ -127,6 +134,9 @@ impl Net {
             rng: Rng::new(seed),
             nodes: BTreeMap::new(),
             cut: BTreeSet::new(),
+            dead: BTreeSet::new(),
+            refused: BTreeSet::new(),
+            refusal: Arc::default(),
             versions: BTreeMap::new(),
             min_version: BTreeMap::new(),
             negotiated: BTreeMap::new(),
@@ -161,12 +171,35 @@ impl Net {
     pub fn join(&self, id: NodeId, incarnation: u64, node: Node) {
         let state = &mut *self.0.lock();
         state.negotiated.retain(|(from, _), _| *from != id);
+        state.dead.remove(&id);
         state.nodes.insert(id, (incarnation, node));
     }
 
     /// Disconnects a node from the network.
     pub fn leave(&self, id: NodeId) {
         self.0.lock().nodes.remove(&id);
+    }
+
+    /// Makes the machine of a killed node refuse connections, until the node starts again.
+    pub fn close_port(&self, id: NodeId) {
+        let state = &mut *self.0.lock();
+        state.dead.insert(id);
+        state.refusal.notify_waiters();
+    }
+
+    /// Resets the connections to a running node, and refuses new ones of `observer`, which takes its process for gone.
+    /// Messages still arrive unless the link is also [cut](Self::cut), as if the refusals came and went.
+    pub fn refuse(&self, observer: NodeId, id: NodeId) {
+        self.reset(id);
+        let state = &mut *self.0.lock();
+        state.refused.insert((observer, id));
+        state.refusal.notify_waiters();
+    }
+
+    fn is_refused(&self, observer: NodeId, id: NodeId) -> bool {
+        let state = self.0.lock();
+        let is_cut = state.cut.contains(&(observer, id)) || state.cut.contains(&(id, observer));
+        state.refused.contains(&(observer, id)) || state.dead.contains(&id) && !is_cut
     }
 
     /// Blocks messages from `from` to `to`.
@@ -204,7 +237,9 @@ impl Net {
 
     /// Unblocks all links.
     pub fn unblock_all(&self) {
-        self.0.lock().cut.clear();
+        let state = &mut *self.0.lock();
+        state.cut.clear();
+        state.refused.clear();
     }
 
     /// The blocked links, as `(from, to)`.
@@ -281,6 +316,11 @@ impl Net {
     /// Makes every message take this much longer.
     pub fn set_latency(&self, latency: Duration) {
         self.0.lock().latency = latency;
+    }
+
+    fn longest_round_trip(&self) -> Duration {
+        let state = self.0.lock();
+        (state.latency + Duration::from_millis(state.network_faults.max_delay_ms)) * 2
     }
 
     /// Mixes an event into the trace hash.
@@ -439,8 +479,9 @@ impl Transport for Link {
             self.invariant_checker.snapshot_sent(to.id, last.index);
         }
         if !self.net.supports(self.from, &request) {
-            if let Ok(Request::LogSample(_) | Request::VouchedReadIndex { .. }) =
-                Request::decode(&request)
+            if let Ok(
+                Request::Append(_) | Request::LogSample(_) | Request::VouchedReadIndex { .. },
+            ) = Request::decode(&request)
             {
                 // An older build does without these requests, as this one does after such a refusal.
                 let refusal = Response::Refused(Refusal::Malformed(String::new()));
@@ -504,6 +545,20 @@ impl Transport for Link {
             )))
         };
         Box::pin(std::future::ready(found))
+    }
+
+    fn gone(&self, node: &Peer) -> BoxFuture<'static, ()> {
+        let net = Arc::clone(&self.net);
+        let from = self.from;
+        let id = node.id;
+        Box::pin(async move {
+            let refusal = Arc::clone(&net.0.lock().refusal);
+            // An older build does not look for this.
+            while !net.is_refused(from, id) || net.version(from) < formats::NEWEST {
+                refusal.notified().await;
+            }
+            sleep(net.longest_round_trip()).await;
+        })
     }
 
     fn raise_min_version(&self, version: u16) {

@@ -115,6 +115,8 @@ pub enum Fault {
     LongPause,
     /// The connections to the leader break, and their calls get no response.
     Reset,
+    /// The connections of a running leader are reset and refused, for one follower or for all.
+    Refuse,
     /// A majority is killed. In a sharded store, that shard is down.
     LostQuorum,
     /// The clients exceed a rate limit.
@@ -219,6 +221,9 @@ impl Plan {
             // Uses a separate generator, so that the other parameters of existing seeds do not change.
             let rng = &mut Rng::new(seed ^ 0x51c4);
             faults.extend(Fault::PARTIAL.into_iter().filter(|_| rng.one_in(8)));
+        }
+        if Rng::new(seed ^ 0x90e).one_in(2) {
+            faults.insert(Fault::Refuse);
         }
         faults.insert([Fault::Kill, Fault::PowerCut][rng.index(2)]);
         let settings = Settings {
@@ -599,6 +604,7 @@ impl Run {
                 machine.work_ms.store(slow, Ordering::Relaxed);
             }
             Fault::Reset => self.cluster.net.reset(self.cluster.leader().unwrap_or(any)),
+            Fault::Refuse => return Ok(self.refuse_leader()),
             Fault::LostQuorum => self.kill_majority()?,
             Fault::Rot => return Ok(self.flip_random_bit(any)),
             Fault::ReadError | Fault::SyncError | Fault::WriteError => {
@@ -689,6 +695,28 @@ impl Run {
             process.pause();
             self.paused.insert(id, Instant::now() + length);
         }
+    }
+
+    /// Makes followers take the leader's process for gone, while it goes on serving clients.
+    fn refuse_leader(&mut self) -> bool {
+        let Some(leader) = self.cluster.leader() else {
+            return false;
+        };
+        let mut followers = self.ids();
+        followers.retain(|id| *id != leader);
+        if self.rng.one_in(3) {
+            self.rng.shuffle(&mut followers);
+            followers.truncate(1);
+        }
+        let is_cut = !self.rng.one_in(4);
+        for &follower in &followers {
+            self.cluster.net.refuse(follower, leader);
+            if is_cut {
+                self.cluster.net.cut(follower, leader);
+                self.cluster.net.cut(leader, follower);
+            }
+        }
+        !followers.is_empty()
     }
 
     /// Leaves a disk almost no free space for a while.

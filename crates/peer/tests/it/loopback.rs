@@ -318,3 +318,18 @@ async fn a_node_that_moved_is_called_at_its_new_address() {
         "new"
     );
 }
+
+#[tokio::test]
+async fn a_node_is_gone_once_its_connections_and_its_listener_have_closed() {
+    let follower = TestPeer::new(options(1));
+    let leader = TestPeer::new(options(2));
+    let (own_address, _) = follower.serve("127.0.0.1:0", echo()).await;
+    let (address, _) = leader.serve(&free_address(), echo()).await;
+    leader.call_until_answered(&peer(1, &own_address)).await;
+    let gone = tokio::spawn(follower.peers.gone(&peer(2, &address)));
+    follower.call_until_answered(&peer(2, &address)).await;
+    assert!(!gone.is_finished());
+    leader.peers.close();
+    let found = tokio::time::timeout(LONG_TIMEOUT, gone).await;
+    found.unwrap().unwrap();
+}

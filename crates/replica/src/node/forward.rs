@@ -15,7 +15,6 @@ use crate::command::Write;
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, Node};
-use crate::raft::rt::LocalInstant;
 use crate::transport::{BoxFuture, Class, Peer, TransportError};
 use crate::types::NodeId;
 
@@ -73,7 +72,7 @@ impl Node {
         let has_leader = match inner.leader() {
             Leader::Me => true,
             Leader::Other(_) => {
-                let now = LocalInstant::of(inner.process.as_ref());
+                let now = inner.now();
                 inner.stall_detector.silence(now) < inner.options.timing.election_max
             }
             Leader::Isolated | Leader::Unknown => false,
@@ -130,14 +129,17 @@ impl Node {
             let request = Request::Forward(call).encode().into();
             let transport = &self.inner.node_env.transport;
             let limit = self.request_timeout();
-            let answer = if may_be_slow {
-                tokio::select! {
-                    biased;
-                    answer = transport.call(&leader, Class::Call, request, limit.max(SLOW_CALL_TIMEOUT)) => answer,
-                    () = self.inner.leader_lost_after(&leader, limit) => Err(TransportError::Timeout),
-                }
+            let time_limit = if may_be_slow {
+                limit.max(SLOW_CALL_TIMEOUT)
             } else {
-                transport.call(&leader, Class::Call, request, limit).await
+                limit
+            };
+            let (term, _) = self.inner.term_and_leader();
+            let answer = tokio::select! {
+                biased;
+                answer = transport.call(&leader, Class::Call, request, time_limit) => answer,
+                () = self.inner.failed_over(term) => Err(TransportError::Lost("the leader was replaced".into())),
+                () = self.inner.leader_lost_after(&leader, limit), if may_be_slow => Err(TransportError::Timeout),
             };
             let answer = match answer {
                 Ok(answer) => answer,

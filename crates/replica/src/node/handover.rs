@@ -15,9 +15,9 @@ use openraft_rt::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
+use crate::message::{Refusal, Request, Response};
 use crate::node::{Inner, Node};
 use crate::planted::{self, Bug};
-use crate::raft::rt::LocalInstant;
 use crate::types::NodeId;
 
 /// Poll interval while a handover waits for its own steps.
@@ -112,6 +112,21 @@ impl Inner {
         }
     }
 
+    /// Whether a member shows within an election timeout that it runs. One that has just started may need several tries.
+    async fn answers_ping(&self, id: NodeId) -> bool {
+        let timing = &self.options.timing;
+        let asking = async {
+            loop {
+                let answer = self.ask_member(id, Request::Ping).await;
+                if let Some(Response::Ping(_) | Response::Refused(Refusal::Malformed(_))) = answer {
+                    return;
+                }
+                sleep(timing.heartbeat).await;
+            }
+        };
+        timeout(timing.election_max, asking).await.is_ok()
+    }
+
     /// Transfers the lead at an operator's request, and waits until `to` has it.
     pub(super) async fn transfer(&self, to: NodeId) -> Result<()> {
         let status = self.status();
@@ -134,6 +149,11 @@ impl Inner {
         if self.declines_lead(to) {
             return Err(Error::InvalidArgument(format!(
                 "node {to} may not lead, and `firn cluster status` tells why: choose another node"
+            )));
+        }
+        if !self.answers_ping(to).await {
+            return Err(Error::InvalidArgument(format!(
+                "node {to} is down or cannot be reached: choose another node, or wait until it is ready"
             )));
         }
         self.hand_over(to).await?;
@@ -168,8 +188,7 @@ impl Inner {
         };
         poll_until(time_limit, || is_ready() || !self.is_leader()).await;
         // A sick node campaigns only after a long silence, which begins now.
-        self.stall_detector
-            .record_leader_contact(LocalInstant::of(self.process.as_ref()));
+        self.stall_detector.record_leader_contact(self.now());
         let triggered = self.raft.trigger().transfer_leader(to).await;
         triggered.map_err(|error| Error::Failed(error.to_string()))?;
         poll_until(time_limit, || self.has_resigned(term) || !self.is_leader()).await;

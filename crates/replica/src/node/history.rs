@@ -158,7 +158,7 @@ impl Inner {
         committed.is_some_and(|id| !self.log.has_entry(id))
     }
 
-    fn current_term(&self) -> u64 {
+    pub(super) fn current_term(&self) -> u64 {
         self.log.vote().map_or(0, |vote| vote.term)
     }
 
@@ -333,7 +333,7 @@ impl Inner {
         self.status().voters().len() as u64
     }
 
-    async fn ask_member(&self, id: NodeId, request: Request) -> Option<Response> {
+    pub(super) async fn ask_member(&self, id: NodeId, request: Request) -> Option<Response> {
         let address = self.status().membership.nodes.remove(&id)?.address;
         let peer = Peer { id, address };
         let time_limit = self.options.timing.election_max;

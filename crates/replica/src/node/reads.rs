@@ -23,7 +23,6 @@ use crate::node::{Inner, Leader, NO_TERM, Node};
 use crate::planted::{self, Bug};
 use crate::raft::config::{Types, log_id, vote};
 use crate::raft::errors::{read_error, refusal, refused};
-use crate::raft::rt::LocalInstant;
 use crate::replicator::{ReadLevel, Replicator};
 use crate::transport::{Class, Peer};
 use crate::types::NodeId;
@@ -79,9 +78,9 @@ impl Node {
     /// Makes one attempt to get the read index. Also returns the term if the index came from the lease.
     pub(super) async fn read_index(&self, level: ReadLevel) -> Result<(u64, Option<u64>)> {
         // Without a valid lease, for example on a follower, fall back to a quorum read.
-        if level == ReadLevel::Lease
+        if matches!(level, ReadLevel::Lease | ReadLevel::Unconfirmed)
             && self.inner.is_time_fresh(false)
-            && let Ok((index, term)) = self.inner.lease_index()
+            && let Ok((index, term)) = self.inner.lease_index(level)
         {
             return Ok((index, Some(term)));
         }
@@ -116,7 +115,7 @@ impl Inner {
     ///
     /// While the lease holds there is no other leader. Once an entry of this term is committed, this node learns of
     /// every commit before any other node does.
-    pub(super) fn lease_index(&self) -> Result<(u64, u64)> {
+    pub(super) fn lease_index(&self, level: ReadLevel) -> Result<(u64, u64)> {
         let (term, quorum_acked_at) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -135,14 +134,18 @@ impl Inner {
         if self.has_resigned(term) {
             return Err(Error::NoQuorum);
         }
+        let quorum_acked_at = *quorum_acked_at.ok_or(Error::NoQuorum)?;
+        if level == ReadLevel::Lease && quorum_acked_at <= self.lease_demand.renew() {
+            // The quorum round that serves this read gets the promises for the next.
+            return Err(Error::NoQuorum);
+        }
         // Followers wait for a full `election_max`, counted from when they received the leader's message, which is
         // after it was sent. The remaining fifth is the margin for clock drift.
         let lease = self.options.timing.election_max * 4 / 5;
-        let now = LocalInstant::of(self.process.as_ref());
-        match quorum_acked_at {
-            Some(quorum_acked_at) if now - *quorum_acked_at < lease => Ok((committed, term)),
-            _ => Err(Error::NoQuorum),
+        if self.now() - quorum_acked_at >= lease {
+            return Err(Error::NoQuorum);
         }
+        Ok((committed, term))
     }
 
     /// Answers another node's request after a quorum round.
@@ -176,7 +179,12 @@ impl Inner {
         let time_limit = self.options.timing.election_max * 2;
         let transport = &self.node_env.transport;
         let call = transport.call(leader, Class::Urgent, request.encode().into(), time_limit);
-        let bytes = call.await.map_err(|_| Error::NoQuorum)?;
+        let (term, _) = self.term_and_leader();
+        let bytes = tokio::select! {
+            biased;
+            answer = call => answer.map_err(|_| Error::NoQuorum)?,
+            () = self.failed_over(term) => return Err(Error::NoQuorum),
+        };
         Ok(Response::decode(&bytes)?)
     }
 }

@@ -12,13 +12,12 @@ use crate::error::{Error, Result};
 use crate::machine::Snapshot;
 use crate::message::{
     AppendRequest, AppendResponse, Refusal, Request, Response, TransferRequest, TransferResponse,
-    VoteResponse,
 };
 use crate::node::Inner;
 use crate::node::forward::RunningRequest;
 use crate::node::writes::Source;
 use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote};
-use crate::raft::errors::{raft_vote_request, refusal, vote_response};
+use crate::raft::errors::refusal;
 use crate::raft::machine::raft_snapshot;
 use crate::raft::rt::LocalInstant;
 use crate::types::{Entry, Vote};
@@ -33,31 +32,13 @@ impl Inner {
         if let Some(reason) = self.history.divergence() {
             return failed(reason.clone());
         }
-        if let Request::Vote(vote_request) | Request::PreVote(vote_request) = &request
-            && !vote_request.transfer
-            && let Some(refused) = self.refused_vote()
-        {
-            return refused;
-        }
         match request {
             Request::Append(request) => match self.append(request).await {
                 Ok(answer) => Response::Append(answer),
                 Err(error) => failed(error.to_string()),
             },
-            Request::Vote(request) => {
-                let rpc = raft_vote_request(&request, self.log.vote());
-                match self.raft.vote(rpc).await {
-                    Ok(answer) => vote_response(&answer),
-                    Err(error) => failed(error.to_string()),
-                }
-            }
-            Request::PreVote(request) => {
-                let rpc = raft_vote_request(&request, self.log.vote());
-                match self.raft.pre_vote(rpc).await {
-                    Ok(answer) => vote_response(&answer),
-                    Err(error) => failed(error.to_string()),
-                }
-            }
+            Request::Vote(request) => self.handle_vote(request).await,
+            Request::PreVote(request) => self.handle_pre_vote(request).await,
             Request::Transfer(request) => self.begin_transfer(request).await,
             Request::ReadIndex => self.handle_read_index(false).await,
             Request::VouchedReadIndex {
@@ -117,30 +98,14 @@ impl Inner {
 
     /// The end of a lease that this node may have granted before it restarted. `None` once that has passed.
     pub(super) fn restart_lease(&self) -> Option<LocalInstant> {
-        let now = LocalInstant::of(self.process.as_ref());
+        let now = self.now();
         self.restart_lease_until.filter(|until| now < *until)
-    }
-
-    /// Returns a vote rejection if a lease from before the restart may still hold, or if heartbeats may be unread after
-    /// a stall. Raft sends the same rejection while it has a live leader.
-    fn refused_vote(&self) -> Option<Response> {
-        if self.restart_lease().is_none() && self.can_trust_silence() {
-            return None;
-        }
-        Some(Response::Vote(VoteResponse {
-            vote: self.log.vote()?,
-            granted: false,
-            last: self.log.bounds().1,
-        }))
     }
 
     /// Whether missing heartbeats can be taken as leader failure. After a long silence this is true despite stalls, so
     /// that a permanently overloaded node does not wait forever.
     pub(super) fn can_trust_silence(&self) -> bool {
-        let silence = || {
-            self.stall_detector
-                .silence(LocalInstant::of(self.process.as_ref()))
-        };
+        let silence = || self.stall_detector.silence(self.now());
         self.stall_detector.is_caught_up() || silence() > self.options.timing.election_max * 4
     }
 
@@ -156,6 +121,7 @@ impl Inner {
         let failed = |error: std::io::Error| Error::Failed(error.to_string());
         let meta = snapshot.meta.clone();
         let snapshot = raft_snapshot(&meta, Some(snapshot)).map_err(failed)?;
+        self.promise_lease(from).await;
         let installed = self.raft.install_full_snapshot(raft_vote(from), snapshot);
         let response = installed.await;
         let response = response.map_err(|error| Error::Failed(error.to_string()))?;
@@ -166,6 +132,9 @@ impl Inner {
         let entry_ids = request.entries.iter().map(|entry| entry.id);
         let ids = entry_ids.chain(request.previous).chain(request.committed);
         self.check_leader(request.vote, ids).await?;
+        if !request.waives_lease {
+            self.promise_lease(request.vote).await;
+        }
         let is_heartbeat = request.entries.is_empty();
         // A new leader resends entries that are already in the log. When disk space is tight, do not count those.
         let is_space_low = self.is_log_space_low();
@@ -192,11 +161,11 @@ impl Inner {
             leader_commit: committed.map(raft_log_id),
             entries: entries.collect::<Result<_>>()?,
         };
+        self.record_leader_message(request.vote);
         let answer = self.raft.append_entries(rpc).await;
         let answer = answer.map_err(|error| Error::Failed(error.to_string()))?;
         if !matches!(answer, Err(AppendError::HigherVote(_))) {
-            self.stall_detector
-                .record_leader_contact(LocalInstant::of(self.process.as_ref()));
+            self.stall_detector.record_leader_contact(self.now());
         }
         Ok(match answer {
             Ok(_) => AppendResponse::Success,

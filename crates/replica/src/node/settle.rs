@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::formats;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::command::Write;
 use crate::error::Error;
@@ -69,18 +69,6 @@ impl Inner {
             }
             Outcome::Withdrawn | Outcome::Forgotten => None,
             _ => Some(Ok((entry, outcomes))),
-        }
-    }
-
-    /// Resolves some time after a term later than `term` has a leader. The previous leader may never respond, although
-    /// its connections are alive: for example, if its disk has stopped.
-    pub(super) async fn leader_replaced(&self, term: u64) {
-        loop {
-            sleep(self.options.timing.election_max).await;
-            let (current_term, leader) = self.term_and_leader();
-            if current_term > term && leader.is_some() {
-                return;
-            }
         }
     }
 }

@@ -103,6 +103,17 @@ impl Inner {
         }
     }
 
+    /// Whether the node is fit to lead, no election needs more time, and no lease from before a restart can still hold.
+    pub(super) fn may_campaign(&self) -> bool {
+        let sick_silence = self.options.timing.election_max * SICK_SILENCE_TIMEOUTS;
+        let is_last_resort = self.stall_detector.silence(self.now()) > sick_silence;
+        self.restart_lease().is_none()
+            && self.patience.is_over()
+            && (is_last_resort || !self.disk_monitor.health().is_sick)
+            && !self.handover.is_declined()
+            && self.may_campaign_with_history()
+    }
+
     /// Waits until the node is not thawing.
     pub(super) async fn wait_thawed(&self) {
         while self.is_thawing() && !self.is_closed.load(Ordering::Acquire) {
@@ -111,32 +122,23 @@ impl Inner {
     }
 }
 
-/// Task that detects stalls. Enables elections only while the leader is silent, the node is neither sick nor recovering
-/// from a stall, no election needs more time, and no lease from before a restart can still hold.
+/// Task that detects stalls, and looks at the leader's silence after each check. Enables openraft's election timer only
+/// while the leader is silent, and the node may campaign and is not recovering from a stall.
 pub(super) async fn detect_stalls(inner: Arc<Inner>) {
     let timing = inner.options.timing;
     let pause = timing.heartbeat / 4;
-    let now = || LocalInstant::of(inner.process.as_ref());
     let mut may_elect = inner.restart_lease_until.is_none();
     while !inner.is_closed.load(Ordering::Acquire) {
-        let due = now() + pause;
+        let due = inner.now() + pause;
         rt::Runtime::sleep_until(due).await;
-        let now = now();
+        let now = inner.now();
         let late = if now > due { now - due } else { Duration::ZERO };
         inner.stall_detector.tick(late > timing.heartbeat / 2);
         inner.record_tick();
-        let silence = inner.stall_detector.silence(now);
-        let required_silence = if inner.disk_monitor.health().is_sick {
-            timing.election_max * SICK_SILENCE_TIMEOUTS
-        } else {
-            timing.election_min / 2
-        };
-        let is_allowed = inner.restart_lease().is_none()
+        inner.check_leader_loss();
+        let is_allowed = inner.may_campaign()
             && inner.can_trust_silence()
-            && inner.patience.is_over()
-            && silence > required_silence
-            && !inner.handover.is_declined()
-            && inner.may_campaign_with_history();
+            && inner.stall_detector.silence(now) > timing.election_min / 2;
         if is_allowed != may_elect {
             may_elect = is_allowed;
             inner.raft.runtime_config().elect(is_allowed);

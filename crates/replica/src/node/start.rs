@@ -17,8 +17,10 @@ use crate::node::comparison::{Comparison, compare_replicas};
 use crate::node::contact::Contact;
 use crate::node::disk_health::{DiskMonitor, monitor_disk_health};
 use crate::node::disk_space::{self, DiskSpace};
+use crate::node::election::{Election, replace_lost_leaders};
 use crate::node::handover::Handover;
 use crate::node::history::{History, compare_with_voters};
+use crate::node::leader_loss::{LeaderWatch, watch_leaders};
 use crate::node::maintenance::{reset_backoffs, run_maintenance, silence_isolated_leader};
 use crate::node::monitoring::{CONSENSUS, DISK_SPACE, MAINTENANCE, PEER_REPAIR, TIME_SYNC};
 use crate::node::options::{NodeEnv, NodeOptions};
@@ -29,6 +31,7 @@ use crate::node::{Counters, Inner, NO_TERM, Node, Queue, peer_repair, time};
 use crate::planted::{self, Bug};
 use crate::raft::config::config;
 use crate::raft::learners::Learners;
+use crate::raft::lease::LeaseDemand;
 use crate::raft::log::RaftLog;
 use crate::raft::machine::RaftMachine;
 use crate::raft::net::{RaftNet, RecoveredPeers, SnapshotTransfers};
@@ -114,6 +117,7 @@ impl Node {
             (Arc::default(), Arc::new(RecoveredPeers::default()));
         let snapshot_transfers = Arc::new(SnapshotTransfers::default());
         let learners = Arc::new(Learners::default());
+        let lease_demand = Arc::new(LeaseDemand::new(process.clone()));
         let net = RaftNet {
             id: options.id,
             transport: Arc::clone(&node_env.transport),
@@ -124,6 +128,7 @@ impl Node {
             recovered_peers: Arc::clone(&recovered_peers),
             snapshot_transfers: Arc::clone(&snapshot_transfers),
             learners: Arc::clone(&learners),
+            lease_demand: Arc::clone(&lease_demand),
             machine: machine.clone(),
             env: node_env.env.clone(),
             compute: Arc::clone(&node_env.compute),
@@ -190,6 +195,9 @@ impl Node {
                 is_closed: AtomicBool::new(false),
                 isolated_term: AtomicU64::new(NO_TERM),
                 stall_detector: StallDetector::default(),
+                leader_watch: LeaderWatch::default(),
+                election: Election::new(lease_until.unwrap_or(started)),
+                lease_demand,
                 patience,
                 disk_space: DiskSpace::default(),
                 disk_monitor: DiskMonitor::default(),
@@ -218,6 +226,8 @@ impl Node {
             reset_backoffs(Arc::clone(inner), recovered_peers),
         );
         inner.spawn_task(CONSENSUS, stall_detector::detect_stalls(Arc::clone(inner)));
+        inner.spawn_task(CONSENSUS, watch_leaders(Arc::clone(inner)));
+        inner.spawn_task(CONSENSUS, replace_lost_leaders(Arc::clone(inner)));
         inner.spawn_task(CONSENSUS, monitor_disk_health(Arc::clone(inner)));
         inner.spawn_task(
             DISK_SPACE,

@@ -93,9 +93,9 @@ impl RaftTypeConfig for Types {
 pub struct Timing {
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Lower bound of the randomized election timeout.
+    /// Lower bound of the random wait before an election is tried again.
     pub election_min: Duration,
-    /// Upper bound of the randomized election timeout. Also the duration of the leader lease.
+    /// Upper bound of that wait. Also the silence after which an election begins, and the duration of a lease.
     pub election_max: Duration,
 }
 

@@ -30,7 +30,7 @@ use crate::command;
 use crate::error::Error;
 use crate::machine::{DAMAGED_SNAPSHOT, Snapshot, StateMachine};
 use crate::message::{
-    AppendRequest, AppendResponse, Request, Response, TransferRequest, TransferResponse,
+    AppendRequest, AppendResponse, Refusal, Request, Response, TransferRequest, TransferResponse,
     VoteRequest,
 };
 use crate::planted::{self, Bug};
@@ -38,6 +38,7 @@ use crate::raft::config::{
     RaftEntry, RaftLogId, RaftPayload, RaftVote, Types, entry, log_id, raft_log_id, raft_vote, vote,
 };
 use crate::raft::learners::{Learners, OnTheWay};
+use crate::raft::lease::LeaseDemand;
 use crate::raft::machine::RaftSnapshot;
 use crate::transfer::{Sender, TransferOptions};
 use crate::transport::{BoxFuture, Class, Peer, Transport, TransportError};
@@ -77,6 +78,7 @@ pub(crate) struct RaftNet {
     /// Snapshot transfers in progress.
     pub(crate) snapshot_transfers: Arc<SnapshotTransfers>,
     pub(crate) learners: Arc<Learners>,
+    pub(crate) lease_demand: Arc<LeaseDemand>,
     /// Supplies snapshots, and is marked as failed if one turns out to be corrupt.
     pub(crate) machine: StateMachine,
     /// Environment for reading snapshot files and for background encoding.
@@ -100,6 +102,7 @@ pub(crate) struct RaftPeer {
     recovered_peers: Arc<RecoveredPeers>,
     snapshot_transfers: Arc<SnapshotTransfers>,
     learners: Arc<Learners>,
+    lease_demand: Arc<LeaseDemand>,
     /// The entry bytes of the unanswered requests to a learner.
     bytes_on_the_way: Arc<AtomicU64>,
     /// Whether the last append or heartbeat failed.
@@ -197,6 +200,7 @@ impl RaftNet {
             recovered_peers: Arc::clone(&self.recovered_peers),
             snapshot_transfers: Arc::clone(&self.snapshot_transfers),
             learners: Arc::clone(&self.learners),
+            lease_demand: Arc::clone(&self.lease_demand),
             bytes_on_the_way: Arc::default(),
             is_unreachable: Arc::default(),
             machine: self.machine.clone(),
@@ -300,12 +304,14 @@ impl RaftPeer {
         let previous = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id).or(previous);
         let bytes: usize = rpc.entries.iter().map(payload_bytes).sum();
+        let waives_lease = self.lease_demand.may_waive(self.peer.id);
         let encode = move || -> Bytes {
             let request = Request::Append(AppendRequest {
                 vote: vote(&rpc.vote),
                 previous: rpc.prev_log_id.as_ref().map(log_id),
                 committed: rpc.leader_commit.as_ref().map(log_id),
                 entries: rpc.entries.iter().map(entry).collect(),
+                waives_lease,
             });
             request.encode().into()
         };
@@ -367,8 +373,14 @@ impl RaftPeer {
             Arc::clone(&self.recovered_peers),
         );
         let (class, to) = (self.class, self.peer.id);
+        let lease_demand = Arc::clone(&self.lease_demand);
         let track_reachability = move |answer: &Result<Response, RPCError<Types>>| {
             drop(on_the_way);
+            match answer {
+                Ok(Response::Refused(Refusal::Malformed(_))) => lease_demand.record_older_build(to),
+                Err(RPCError::Unreachable(_)) => lease_demand.forget_build(to),
+                _ => {}
+            }
             let was_unreachable = is_unreachable.swap(answer.is_err(), Ordering::Relaxed);
             if was_unreachable && answer.is_ok() && class == Class::Urgent {
                 recovered_peers.push(to);

@@ -56,8 +56,8 @@ impl Serve for MarkCall {
         let node = scanner.members.shard_node()?;
         let mut hold = None;
         if !self.is_stale && !planted::is(Bug::ScanWithoutConfirm) {
-            // The barrier brings the time up to date. The lease is enough, because `Confirm` asks a quorum.
-            node.read_barrier(ReadLevel::Lease).await?;
+            // The barrier brings the time up to date. `Confirm` asks a quorum.
+            node.read_barrier(ReadLevel::Unconfirmed).await?;
         }
         // The wait for the writes in flight needs a quorum too, and would hide the second bug.
         let skips_hold = planted::is(Bug::ScanWithoutHold) || planted::is(Bug::ScanWithoutConfirm);

@@ -52,6 +52,15 @@ pub(crate) fn follower_of(cluster: &Cluster, leader: NodeId) -> NodeId {
     *cluster.alive().iter().find(|&&id| id != leader).unwrap()
 }
 
+/// Has a leader ask for a lease, and waits until it holds one.
+pub(crate) async fn take_lease(cluster: &Cluster, leader: NodeId) {
+    let node = cluster.node(leader);
+    node.read_barrier(ReadLevel::Lease).await.unwrap();
+    sleep(cluster.settings.timing.heartbeat * 2).await;
+    let point = node.read_barrier(ReadLevel::Lease).await.unwrap();
+    assert!(point.lease_term.is_some());
+}
+
 pub(crate) async fn fill(cluster: &Cluster, via: NodeId, keys: u64) {
     for n in 0..keys {
         let key = format!("key{n:05}").into_bytes();
@@ -618,6 +627,7 @@ fn s21_process_pause() {
         let (mut cluster, leader) = booted(22, 3).await;
         let old = cluster.node(leader);
         old.propose(put(b"k", b"1", None)).await.unwrap();
+        take_lease(&cluster, leader).await;
         let process = cluster.process(leader).unwrap();
         let reader = old.clone();
         let read = process.spawn(async move {
@@ -658,18 +668,21 @@ fn a_leader_that_transfers_leadership_has_no_lease() {
         let (mut cluster, leader) = booted(23, 3).await;
         let old = cluster.node(leader);
         old.propose(put(b"k", b"1", None)).await.unwrap();
-        let point = old.read_barrier(ReadLevel::Lease).await.unwrap();
-        assert!(point.lease_term.is_some());
-        // The old leader can send but not receive, so it never learns that it was replaced.
-        for id in (1..=3).filter(|&id| id != leader) {
-            cluster.net.cut(id, leader);
-        }
+        take_lease(&cluster, leader).await;
         let begin = Instant::now();
         let next = follower_of(&cluster, leader);
         let transferring = tokio::spawn({
             let old = old.clone();
             async move { old.transfer_leadership(next).await }
         });
+        cluster.net.set_latency(Duration::from_millis(2));
+        while old.is_leader() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        // The old leader can send but not receive, so it never learns that it was replaced.
+        for id in (1..=3).filter(|&id| id != leader) {
+            cluster.net.cut(id, leader);
+        }
         while cluster.node(next).status().role != Role::Leader {
             sleep(Duration::from_millis(1)).await;
         }
@@ -700,6 +713,7 @@ fn a_leader_that_was_removed_has_no_lease() {
         let (cluster, leader) = booted(24, 3).await;
         let old = cluster.node(leader);
         old.propose(put(b"k", b"1", None)).await.unwrap();
+        take_lease(&cluster, leader).await;
         let removing = tokio::spawn({
             let old = old.clone();
             async move {
@@ -753,6 +767,7 @@ fn a_lease_survives_a_restart_of_its_granter() {
                 cluster.net.cut(leader, id);
                 cluster.net.cut(id, leader);
             };
+            take_lease(&cluster, leader).await;
             cut_from_leader(rival).await;
             sleep(Duration::from_secs(1)).await;
             let point = old.read_barrier(ReadLevel::Lease).await.unwrap();

@@ -190,6 +190,10 @@ impl Transport for Faulty<Arc<dyn Transport>> {
         self.inner.probe(at)
     }
 
+    fn gone(&self, node: &Peer) -> BoxFuture<'static, ()> {
+        self.inner.gone(node)
+    }
+
     fn raise_min_version(&self, version: u16) {
         self.inner.raise_min_version(version);
     }

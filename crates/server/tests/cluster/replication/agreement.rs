@@ -70,6 +70,7 @@ async fn write_differently(store: &Store, leader: At, victim: At) {
             id,
             payload: Payload::Command(command.finish()),
         }],
+        waives_lease: false,
     });
     victim.handle(append.encode().into()).await;
     assert_eq!(leader.propose(put(b"right")).await.unwrap().id, id);

@@ -298,6 +298,7 @@ async fn write_differently(cluster: &Cluster, victim: NodeId, write: Write, forg
             id,
             payload: Payload::Command(command.finish()),
         }],
+        waives_lease: false,
     });
     cluster.node(victim).handle(append.encode().into()).await;
     assert_eq!(leader.propose(write).await.unwrap().id, id);

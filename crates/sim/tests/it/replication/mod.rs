@@ -3,6 +3,7 @@
 mod address_changes;
 mod agreement;
 mod batching;
+mod elections;
 mod expiry;
 mod failover;
 mod format_versions;
