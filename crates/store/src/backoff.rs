@@ -2,23 +2,45 @@
 
 use std::time::Duration;
 
-/// A sequence of delays, each twice the one before, up to a limit. The caller has the clock and the deadline.
+const FIRST_FAILOVER_DELAY: Duration = Duration::from_millis(2);
+const MAX_FAILOVER_DELAY: Duration = Duration::from_millis(100);
+const FAILOVER_GROWTH_DIVISOR: u32 = 6;
+
+/// A sequence of delays that grow up to a limit. The caller has the clock and the deadline.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     next: Duration,
     limit: Duration,
+    /// A delay grows by one part in so many.
+    growth_divisor: u32,
 }
 
 impl Backoff {
-    /// Starts at `first`, which must not exceed `limit`.
+    /// Starts at `first`, which must not exceed `limit`, and doubles.
     pub const fn new(first: Duration, limit: Duration) -> Self {
-        Self { next: first, limit }
+        Self {
+            next: first,
+            limit,
+            growth_divisor: 1,
+        }
     }
 
-    /// Returns the delay before this retry, and doubles it for the next.
+    /// For a request that waits for a new leader. It may need four tries after the election, because it is first sent
+    /// to the old leader and to a follower. Their delays together are about as long as it has waited before.
+    pub const fn for_failover() -> Self {
+        Self {
+            next: FIRST_FAILOVER_DELAY,
+            limit: MAX_FAILOVER_DELAY,
+            growth_divisor: FAILOVER_GROWTH_DIVISOR,
+        }
+    }
+
+    /// Returns the delay before this retry, and raises it for the next.
     pub fn next_delay(&mut self) -> Duration {
         let delay = self.next;
-        self.next = delay.saturating_mul(2).min(self.limit);
+        self.next = delay
+            .saturating_add(delay / self.growth_divisor)
+            .min(self.limit);
         delay
     }
 
@@ -31,6 +53,19 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn four_tries_after_an_election_take_about_as_long_as_it_did() {
+        let mut backoff = Backoff::for_failover();
+        let mut waited = Duration::ZERO;
+        for _ in 0..26 {
+            let mut later = backoff.clone();
+            let added: Duration = (0..4).map(|_| later.next_delay()).sum();
+            assert!(added <= waited + Duration::from_millis(11), "{waited:?}");
+            waited += backoff.next_delay();
+        }
+        assert_eq!(backoff.next_delay(), MAX_FAILOVER_DELAY);
+    }
 
     #[test]
     fn delays_double_up_to_the_limit() {

@@ -17,9 +17,6 @@ use crate::rpc::erased::{AnyCall, AnyValue, downcast};
 use crate::rpc::message::{Call, Header, kind, split_response};
 use crate::rpc::transport::ShardPeer;
 
-/// The first and the longest pause before a call is sent to another node.
-const MIN_BACKOFF: Duration = Duration::from_millis(2);
-const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// A shard that serves no call for so long is down, and is not only changing its leader on request.
 const MIN_OUTAGE: Duration = Duration::from_millis(250);
 
@@ -106,7 +103,7 @@ impl Rpc {
         let properties = call.properties();
         let began = self.store.clock().monotonic();
         let deadline = began + self.members.request_timeout();
-        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let mut backoff = Backoff::for_failover();
         let mut may_have_changed = false;
         loop {
             if !properties.is_repeatable {

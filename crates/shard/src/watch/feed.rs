@@ -32,7 +32,8 @@ use crate::watch::changes::{ChangePage, ChangesCall, Filter, Mode, Operation};
 use crate::watch::merge::{Delivery, Merge, Role};
 use crate::watch::token::Token;
 
-/// The pause after a failed call.
+/// The first and the longest pause after a failed call.
+const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(4);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A shard is unreachable once it has failed, or owed an answer, for this long.
 const SILENCE_LIMIT: Duration = Duration::from_millis(1_500);
@@ -118,6 +119,16 @@ struct Source {
 }
 
 impl Source {
+    /// The pause before the next call. Any node can serve it, so the first retries need not wait for an election.
+    fn pause(&self, is_removed: bool) -> Option<Duration> {
+        let doublings = self.failures.checked_sub(1)?;
+        if is_removed {
+            // Its few tries must outlast an election.
+            return Some(RETRY_INTERVAL);
+        }
+        Some(RETRY_INTERVAL.min(FIRST_RETRY_PAUSE * 2_u32.saturating_pow(doublings)))
+    }
+
     fn is_unreachable(&self) -> bool {
         self.silent_since
             .is_some_and(|since| since.elapsed() >= SILENCE_LIMIT)
@@ -425,7 +436,7 @@ impl<S: Sink> ShardFeed<S> {
                 continue;
             }
             let source = self.sources.entry(shard).or_default();
-            let pause = (source.failures > 0).then_some(RETRY_INTERVAL);
+            let pause = source.pause(stream.role == Role::Removed);
             let huge_change = source.huge_change.take().filter(|_| awaited.is_none());
             let backpressure = &source.backpressure;
             backpressure
@@ -547,4 +558,20 @@ pub fn other_store() -> Error {
         "the watch token belongs to another store, or to this one before a restore or a change of sharding; read the \
          current state, and watch without a token",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_retries_are_quick_unless_they_are_counted() {
+        let mut source = Source::default();
+        assert_eq!(source.pause(false), None);
+        for (failures, pause_ms) in [(1, 4), (2, 8), (6, 100), (u32::MAX, 100)] {
+            source.failures = failures;
+            assert_eq!(source.pause(false), Some(Duration::from_millis(pause_ms)));
+            assert_eq!(source.pause(true), Some(RETRY_INTERVAL));
+        }
+    }
 }

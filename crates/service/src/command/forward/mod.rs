@@ -28,13 +28,15 @@ use firn_replica::transport::BoxFuture;
 use firn_store::Store;
 use firn_store::access::Caller;
 use firn_store::backend::Node;
+use firn_store::backoff::Backoff;
 use firn_store::dedup::{self, OnCancel, RequestId, Slots};
 use firn_store::error::Error;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-/// Interval between attempts to settle a try.
-const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
+/// The first and the longest pause between attempts to settle a try.
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// A request is refused after this many tries without an answer, because it may be their cause.
 const MAX_LOST_TRIES: u32 = 8;
 /// How long to send version 1 requests to a leader that has rejected version 2, in milliseconds.
@@ -304,6 +306,7 @@ impl Forwarder {
         let origin = settlement_of(id);
         let began = self.store.clock().monotonic();
         let never_set = Unblock::default();
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
             // A refusal of the settlement says nothing about the try.
             match self
@@ -329,7 +332,7 @@ impl Forwarder {
                 let detail = "the leader failed while it had this command, and no other took over";
                 return Err(Error::new(Code::OutcomeUnknown, detail).into());
             }
-            tokio::time::sleep(SETTLE_INTERVAL).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

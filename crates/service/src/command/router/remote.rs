@@ -32,10 +32,6 @@ use tokio::time::sleep;
 use crate::command::forward::is_withdrawal;
 use crate::command::router::CommandRouter;
 
-/// The first and the longest pause before a retry.
-const MIN_BACKOFF: Duration = Duration::from_millis(2);
-const MAX_BACKOFF: Duration = Duration::from_millis(100);
-
 /// A watched key, with its namespace by name.
 #[derive(Clone, Debug)]
 struct WatchedKey {
@@ -358,7 +354,7 @@ impl CommandRouter {
         call: &CommandCall,
     ) -> Result<CommandResponse, CommandError> {
         let deadline = self.store.clock().monotonic() + self.members.request_timeout();
-        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let mut backoff = Backoff::for_failover();
         loop {
             // A refusal of the settlement says nothing about the try.
             let cause = match self.send(shard, request, call).await {

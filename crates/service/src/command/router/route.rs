@@ -96,6 +96,7 @@ impl CommandRouter {
         let began = self.store.clock().monotonic();
         let mut retry = None;
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let mut failover = Backoff::for_failover();
         loop {
             let (shard, count, sent) = match self.route(request, &found) {
                 Ok(Route::Spread(spread)) => {
@@ -178,7 +179,12 @@ impl CommandRouter {
                     Err(error)
                 }
                 _ => {
-                    sleep(backoff.next_delay()).await;
+                    let delays = if is_unserved {
+                        &mut failover
+                    } else {
+                        &mut backoff
+                    };
+                    sleep(delays.next_delay()).await;
                     Ok(())
                 }
             };
