@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_replica::tasks;
+use firn_replica::transport::BoxFuture;
 use firn_service::message::{FAILOVER_CHANNEL, Message};
 use firn_service::redis::reply::ReplyBuffer;
 
@@ -19,7 +20,7 @@ use crate::shared::Shared;
 use crate::view::{Instance, View};
 use crate::wait::{SessionResult, Stop};
 
-/// The interval between checks whether the master has changed.
+/// The interval between checks whether the master has changed. A new leader is noticed at once.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a query waits for the other nodes to show that they are alive. Clients give a Sentinel little time.
 const PING_TIMEOUT: Duration = Duration::from_millis(50);
@@ -217,6 +218,10 @@ pub(crate) fn failover(s: &mut Session, args: Args<'_>) -> SessionResult {
 pub(crate) async fn announce(shared: Arc<Shared>) {
     let mut last = None;
     while let Some(relay) = &shared.data().relay {
+        let next_leader: BoxFuture<'_, ()> = match shared.core.store().backend.node() {
+            Some(node) => node.next_leader(),
+            None => Box::pin(std::future::pending()),
+        };
         if shared.sentinel().is_some() {
             let answers = relay.send(Item::sentinel_address());
             record_peers(&shared, &answers.collect(Some(PING_TIMEOUT)).await);
@@ -231,6 +236,6 @@ pub(crate) async fn announce(shared: Arc<Shared>) {
                 });
             }
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        let _ = tokio::time::timeout(CHECK_INTERVAL, next_leader).await;
     }
 }

@@ -127,6 +127,8 @@ pub trait Node: Replicator + fmt::Debug {
     fn is_cut_off(&self) -> bool;
     /// See [`firn_replica::Node::cut_off`].
     fn cut_off(&self) -> BoxFuture<'_, ()>;
+    /// Resolves once this node knows a leader that it did not know at this call.
+    fn next_leader(&self) -> BoxFuture<'_, ()>;
     /// The timeout of requests to the cluster.
     fn request_timeout(&self) -> Duration;
     /// Upgrades the cluster to the format version `needed`, if this node is the leader and all members support it.
@@ -219,6 +221,10 @@ impl Node for firn_replica::Node {
 
     fn cut_off(&self) -> BoxFuture<'_, ()> {
         self.cut_off()
+    }
+
+    fn next_leader(&self) -> BoxFuture<'_, ()> {
+        self.new_leader(self.leadership())
     }
 
     fn request_timeout(&self) -> Duration {

@@ -209,6 +209,10 @@ impl Node for Follower {
         Box::pin(std::future::pending())
     }
 
+    fn next_leader(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+
     fn is_thawing(&self) -> bool {
         false
     }
