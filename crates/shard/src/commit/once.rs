@@ -65,6 +65,10 @@ impl<C: Proposal> Call for WithId<C> {
         false
     }
 
+    fn can_be_settled(&self) -> bool {
+        true
+    }
+
     fn needs_leader(&self) -> bool {
         self.call.needs_leader()
     }

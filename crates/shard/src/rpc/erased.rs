@@ -18,6 +18,7 @@ pub(super) struct Properties {
     pub(super) kind: u8,
     pub(super) is_repeatable: bool,
     pub(super) is_change: bool,
+    pub(super) can_be_settled: bool,
     pub(super) needs_leader: bool,
     pub(super) is_served_while_stopping: bool,
 }
@@ -41,6 +42,7 @@ impl<C: Call> AnyCall for C {
             kind: C::KIND,
             is_repeatable: self.is_repeatable(),
             is_change: self.is_change(),
+            can_be_settled: self.can_be_settled(),
             needs_leader: self.needs_leader(),
             is_served_while_stopping: self.is_served_while_stopping(),
         }

@@ -1,9 +1,13 @@
 //! What this node knows about a shard from its replies.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::SeqNo;
+use firn_replica::NodeId;
 
+use crate::rpc::lookout::Lookout;
 use crate::rpc::transport::ShardPeer;
 
 /// The clocks of a shard. Each is given by what it showed when this node's monotonic clock was zero, in Unix
@@ -28,6 +32,8 @@ pub struct Link {
     /// Counts failed calls, so that the next one tries another node.
     pub(crate) failures: usize,
     pub(super) has_last_call_failed: bool,
+    /// One for each node that has had a slow call.
+    pub(super) lookouts: BTreeMap<NodeId, Arc<Lookout>>,
     /// The highest version that the shard has reported.
     pub(crate) seen: SeqNo,
     /// What `seen` was at the last [`Link::sample`].

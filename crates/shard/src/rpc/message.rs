@@ -145,6 +145,11 @@ pub trait Call: Wire + Clone + Send + Sync + 'static {
         false
     }
 
+    /// Whether the sender of a call that is not repeatable finds out what became of it, if its reply is lost.
+    fn can_be_settled(&self) -> bool {
+        false
+    }
+
     /// Whether only the leader may serve the call.
     fn needs_leader(&self) -> bool {
         false

@@ -8,6 +8,7 @@
 //! | `transport` | the interface to the network |
 //! | `message` | the format of calls |
 //! | `erased` | calls without their types |
+//! | `lookout` | finds the successor of a node that has fallen silent |
 //! | `link` | what this node knows about a shard from its replies |
 //! | `handlers` | finds the component that serves a call |
 //! | `departure` | ends the calls of a node that stops |
@@ -18,6 +19,7 @@ mod departure;
 mod erased;
 pub(crate) mod handlers;
 pub mod link;
+mod lookout;
 pub mod message;
 pub(crate) mod outage;
 pub(crate) mod receive;

@@ -1,22 +1,27 @@
 //! Sends calls to shards: finds a node that can serve a call, and retries where that is safe.
 
+use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_replica::cancellation::{self, Cancellation};
-use firn_replica::shard::ShardId;
+use firn_replica::shard::{Identity, ShardId};
 use firn_replica::transport::BoxFuture;
 use firn_replica::transport::TransportError;
 use firn_store::backoff::Backoff;
 use firn_store::error::{Error, Result, client_left};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::members::list::{ShardMember, unavailable};
 use crate::rpc::Rpc;
 use crate::rpc::erased::{AnyCall, AnyValue, downcast};
-use crate::rpc::message::{Call, Header, kind, split_response};
-use crate::rpc::transport::ShardPeer;
+use crate::rpc::message::{Call, Header, encode_request, kind, split_response};
+use crate::rpc::outage::LeaderCall;
+use crate::rpc::transport::{ShardPeer, ShardTransport};
 
+/// A call that takes this long begins to check whether its receiver was replaced.
+const SLOW_CALL: Duration = Duration::from_millis(100);
 /// A shard that serves no call for so long is down, and is not only changing its leader on request.
 const MIN_OUTAGE: Duration = Duration::from_millis(250);
 
@@ -147,8 +152,10 @@ impl Rpc {
     }
 
     async fn send_once(&self, shard: ShardId, call: &dyn AnyCall) -> Result<(ShardPeer, AnyValue)> {
-        let peer = self.choose_node(shard, call.properties().needs_leader)?;
-        let reply = self.send_to_node(&peer, call).await?;
+        let properties = call.properties();
+        let peer = self.choose_node(shard, properties.needs_leader)?;
+        let may_give_up = properties.is_repeatable || properties.can_be_settled;
+        let reply = self.send_to_node(&peer, call, may_give_up).await?;
         Ok((peer, reply))
     }
 
@@ -206,13 +213,15 @@ impl Rpc {
     /// # Errors
     /// The call's own error; `no_leader` if it was not served; `outcome_unknown` if it may have been.
     pub async fn call_node<C: Call>(&self, peer: &ShardPeer, call: &C) -> Result<C::Reply> {
-        downcast(self.send_to_node(peer, call).await?)
+        downcast(self.send_to_node(peer, call, false).await?)
     }
 
+    /// With `may_give_up`, the call ends with an unknown outcome once the node is silent and another one leads.
     fn send_to_node<'a>(
         &'a self,
         peer: &'a ShardPeer,
         call: &'a dyn AnyCall,
+        may_give_up: bool,
     ) -> BoxFuture<'a, Result<AnyValue>> {
         Box::pin(async move {
             let properties = call.properties();
@@ -235,7 +244,17 @@ impl Rpc {
                 let detail = format!("the request to node {node} of shard {shard} failed: {cause}");
                 Error::new(Code::OutcomeUnknown, detail)
             };
-            let (header, result) = match transport.call(identity, peer, request, timeout).await {
+            let replaced = async {
+                let sent_at = Instant::now();
+                sleep(SLOW_CALL).await;
+                Box::pin(self.switch_to_successor(transport, identity, peer, sent_at)).await;
+            };
+            let response = tokio::select! {
+                biased;
+                response = transport.call(identity, peer, request, timeout) => response,
+                () = replaced, if may_give_up => Err(TransportError::Timeout),
+            };
+            let (header, result) = match response {
                 Ok(response) => match decode_response(call, &response) {
                     Some((header, result)) => (Some(header), result),
                     None => (None, Err(unknown(&"its response cannot be decoded"))),
@@ -262,6 +281,38 @@ impl Rpc {
             self.update_link(peer, header, has_failed);
             result
         })
+    }
+
+    /// Waits until a node is silent and another one leads its shard. That one gets the next call.
+    async fn switch_to_successor(
+        &self,
+        transport: &Arc<dyn ShardTransport>,
+        identity: Identity,
+        peer: &ShardPeer,
+        since: Instant,
+    ) {
+        // These questions bypass `send_to_node`: a follower's refusal is no failed call, and must not change the link.
+        let leads = |member: &ShardPeer| -> BoxFuture<'static, bool> {
+            if let Some(node) = self.store.backend.node()
+                && member.shard == identity.shard
+                && member.node == node.id()
+            {
+                return Box::pin(ready(node.is_leader()));
+            }
+            let request = encode_request(identity.shard, &LeaderCall {}).into();
+            let response =
+                transport.call(identity, member, request, self.members.request_timeout());
+            Box::pin(async move {
+                let response = response.await.unwrap_or_default();
+                matches!(decode_response(&LeaderCall {}, &response), Some((_, Ok(_))))
+            })
+        };
+        let members = self.members_of(peer.shard).unwrap_or_default();
+        let lookout = self.link(peer.shard, |link| {
+            Arc::clone(link.lookouts.entry(peer.node).or_default())
+        });
+        let successor = lookout.successor(peer, &members, since, &leads).await;
+        self.link(peer.shard, |link| link.target = Some(successor));
     }
 
     /// Records a shard's version, and chooses the node for the next call: the leader, or else another node.

@@ -89,6 +89,7 @@ call! {
     kind: kind::COMMAND,
     reply: Vec<u8>,
     is_repeatable: false,
+    can_be_settled: |call| !call.coordinates,
     needs_leader: true,
 }
 
