@@ -129,17 +129,14 @@ impl Node {
             let request = Request::Forward(call).encode().into();
             let transport = &self.inner.node_env.transport;
             let limit = self.request_timeout();
-            let time_limit = if may_be_slow {
-                limit.max(SLOW_CALL_TIMEOUT)
+            let answer = if may_be_slow {
+                tokio::select! {
+                    biased;
+                    answer = transport.call(&leader, Class::Call, request, limit.max(SLOW_CALL_TIMEOUT)) => answer,
+                    () = self.inner.leader_lost_after(&leader, limit) => Err(TransportError::Timeout),
+                }
             } else {
-                limit
-            };
-            let (term, _) = self.inner.term_and_leader();
-            let answer = tokio::select! {
-                biased;
-                answer = transport.call(&leader, Class::Call, request, time_limit) => answer,
-                () = self.inner.failed_over(term) => Err(TransportError::Lost("the leader was replaced".into())),
-                () = self.inner.leader_lost_after(&leader, limit), if may_be_slow => Err(TransportError::Timeout),
+                transport.call(&leader, Class::Call, request, limit).await
             };
             let answer = match answer {
                 Ok(answer) => answer,
@@ -163,6 +160,27 @@ impl Node {
                 other => Err(Error::Unknown(format!(
                     "unexpected response from the leader: {other:?}"
                 ))),
+            }
+        })
+    }
+
+    /// Like [`Node::forward`], but does not wait for a leader that has fallen silent and was replaced. A slow transfer
+    /// looks the same, so the caller should be able to repeat or settle the call.
+    ///
+    /// # Errors
+    /// The outcome of the call is unknown.
+    pub fn forward_until_failover(
+        &self,
+        call: Bytes,
+        may_be_slow: bool,
+    ) -> BoxFuture<'_, Result<Option<Bytes>>> {
+        Box::pin(async move {
+            self.inner.wait_thawed().await;
+            let (term, _) = self.inner.term_and_leader();
+            tokio::select! {
+                biased;
+                answer = self.forward(call, may_be_slow) => answer,
+                () = self.inner.failed_over(term) => Err(Error::Unknown("the leader was replaced".into())),
             }
         })
     }

@@ -17,6 +17,9 @@ use crate::raft::rt::LocalInstant;
 use crate::transport::{BoxFuture, Peer};
 use crate::types::{NodeId, Vote};
 
+/// How often a node looks whether a leader that seemed gone has sent another message.
+const CHECKS_PER_HEARTBEAT: u32 = 8;
+
 /// A node's view of who leads. It changes with each election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership((u64, Option<NodeId>));
@@ -40,7 +43,7 @@ struct Evidence {
 #[derive(Default)]
 pub(super) struct LeaderWatch {
     evidence: Mutex<Option<Evidence>>,
-    /// The last term whose leader has stopped sending before the term ended, which it does not in a transfer.
+    /// The last term whose leader was gone or late when the term ended. A transfer seldom takes that long.
     failed_term: Mutex<Option<u64>>,
     /// Signalled when the term or the leader may have changed.
     changed: Notify,
@@ -149,6 +152,27 @@ impl Inner {
         }
     }
 
+    /// Waits until the term, the leader or the members change. Returns false if Raft stops.
+    async fn wait_for_change(&self) -> bool {
+        let metrics = self.raft.metrics();
+        // These change less often, and together with the others.
+        let mut changes = self.raft.server_metrics();
+        let mut before = None;
+        loop {
+            let current = {
+                let metrics = metrics.borrow_watched();
+                let members = *metrics.membership_config.log_id();
+                (metrics.current_term, metrics.current_leader, members)
+            };
+            if *before.get_or_insert(current) != current {
+                return true;
+            }
+            if changes.changed().await.is_err() {
+                return false;
+            }
+        }
+    }
+
     /// Records each time that the process of the current leader is found gone. Never returns.
     async fn watch_leader_process(&self) {
         let mut status = self.status();
@@ -169,7 +193,7 @@ impl Inner {
             self.check_leader_loss();
             // A message ends the loss, even one that was sent before it.
             loop {
-                sleep(self.options.timing.heartbeat).await;
+                sleep(self.options.timing.heartbeat / CHECKS_PER_HEARTBEAT).await;
                 if self
                     .leader_evidence()
                     .is_some_and(|it| it.gone_at.is_none())
@@ -183,12 +207,11 @@ impl Inner {
 
 /// Task that watches the process of each leader, and announces new leaders. It ends with Raft.
 pub(super) async fn watch_leaders(inner: Arc<Inner>) {
-    let mut metrics = inner.raft.server_metrics();
     while !inner.is_closed.load(Ordering::Acquire) {
         inner.leader_watch.changed.notify_waiters();
         let has_stopped = tokio::select! {
             biased;
-            changed = metrics.changed() => changed.is_err(),
+            has_changed = inner.wait_for_change() => !has_changed,
             () = inner.watch_leader_process() => false,
         };
         if has_stopped {

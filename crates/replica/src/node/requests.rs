@@ -132,9 +132,6 @@ impl Inner {
         let entry_ids = request.entries.iter().map(|entry| entry.id);
         let ids = entry_ids.chain(request.previous).chain(request.committed);
         self.check_leader(request.vote, ids).await?;
-        if !request.waives_lease {
-            self.promise_lease(request.vote).await;
-        }
         let is_heartbeat = request.entries.is_empty();
         // A new leader resends entries that are already in the log. When disk space is tight, do not count those.
         let is_space_low = self.is_log_space_low();
@@ -153,6 +150,9 @@ impl Inner {
             return Err(Error::Overloaded);
         }
         let _reservation = self.reserve_log_bytes(bytes);
+        if !request.waives_lease {
+            self.promise_lease(request.vote).await;
+        }
         let committed = self.commit_within_log(&request);
         let entries = request.entries.into_iter().map(config::raft_entry);
         let rpc = AppendEntriesRequest {

@@ -398,6 +398,10 @@ impl RaftPeer {
             (Response::Append(AppendResponse::HigherVote(vote)), _) => {
                 Ok(Err(AppendError::HigherVote(raft_vote(vote))))
             }
+            // An older build gets the request again at once, without the waiver.
+            (Response::Refused(Refusal::Malformed(detail)), _) => {
+                Err(NetworkError::from_string(detail).into())
+            }
             (answer, _) => Err(unexpected_response(&answer)),
         };
         answer.inspect(track_reachability).map(convert).boxed()

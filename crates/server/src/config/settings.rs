@@ -238,9 +238,8 @@ settings! {
          CPUs, at least 1 and at most 5."
         cluster_threads count_or_auto;
     "cluster.election_timeout" "FIRN_CLUSTER_ELECTION_TIMEOUT" "--cluster-election-timeout" "DURATION" "500ms"
-        "Time without contact after which followers consider the leader failed. An election starts after a \
-         further 50 % to 100 % of this time. Use the same value on all nodes, at least ten times the network \
-         latency."
+        "Time without contact after which followers elect another leader. They usually need not wait for it if the \
+         leader's process has died. Use the same value on all nodes, at least ten times the network latency."
         election_timeout time;
     "cluster.request_timeout" "FIRN_CLUSTER_REQUEST_TIMEOUT" "--cluster-request-timeout" "DURATION" "10s"
         "Maximum time that a request waits for the cluster before it fails."

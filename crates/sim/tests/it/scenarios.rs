@@ -599,7 +599,7 @@ fn s25_a_leader_resumes_after_a_failed_transfer() {
 fn constantly_stalling_nodes_elect_a_leader() {
     simulate(async {
         let (mut cluster, leader) = booted(121, 3).await;
-        cluster.kill(leader, None);
+        cluster.kill(leader, Some(CrashMode::DropUnsynced));
         let processes: Vec<_> = cluster
             .alive()
             .into_iter()

@@ -252,7 +252,7 @@ impl Node for firn_replica::Node {
         message: Bytes,
         may_be_slow: bool,
     ) -> BoxFuture<'_, firn_replica::Result<Option<Bytes>>> {
-        self.forward(message, may_be_slow)
+        self.forward_until_failover(message, may_be_slow)
     }
 
     fn register_call_handler(&self, serve: CallHandler) {

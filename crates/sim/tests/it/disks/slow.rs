@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use firn_io::fs::mem::CrashMode;
 use firn_replica::{Error, NodeId, ReadLevel, Replicator, Role};
 use firn_sim::cluster::{Cluster, Settings, put};
 use tokio::time::{Instant, sleep};
@@ -124,7 +125,7 @@ fn an_election_ends_although_syncs_take_longer_than_its_timeout() {
                 machine.log_ms.store(1500, Ordering::Relaxed);
             }
             let term = via.status().term;
-            cluster.kill(old, None);
+            cluster.kill(old, (seed % 2 == 0).then_some(CrashMode::DropUnsynced));
             sleep(Duration::from_secs(20)).await;
             via.propose(put(b"k", b"v", None)).await.unwrap();
             assert!(via.status().term <= term + 5, "{:?}", via.status());
