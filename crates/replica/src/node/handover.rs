@@ -112,7 +112,7 @@ impl Inner {
         }
     }
 
-    /// Whether a member shows within an election timeout that it runs. One that has just started may need several tries.
+    /// Whether a member shows within an election timeout that it runs. One that has just started may take some tries.
     async fn answers_ping(&self, id: NodeId) -> bool {
         let timing = &self.options.timing;
         let asking = async {
