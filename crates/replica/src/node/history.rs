@@ -242,7 +242,11 @@ impl Inner {
             Answer::OlderRelease => return Ok(true),
             Answer::None if was_refused => return Err(self.refuse(leader)),
             Answer::None => {
-                first_failure.take_if(|(vote, _)| *vote != leader);
+                // A node that is far behind has no address of the leader. If a quorum needs this node, each term ends
+                // before the wait does, so the wait must outlast the term.
+                if self.status().membership.nodes.contains_key(&leader.node) {
+                    first_failure.take_if(|(vote, _)| *vote != leader);
+                }
                 let (_, since) = *first_failure.get_or_insert((leader, asked_at));
                 if self.monotonic() < since + self.options.timing.election_max {
                     return Err(Error::Failed(
