@@ -12,7 +12,7 @@ use firn_replica::shard::ShardId;
 use firn_replica::tasks::join_all;
 use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::agreement::Agreement;
 use crate::rpc::link::ClockReading;
@@ -20,6 +20,10 @@ use crate::rpc::message::{Serve, call, kind};
 
 /// Clocks that differ by no more than this agree, in milliseconds.
 pub(crate) const MAX_IGNORED_DIFFERENCE_MS: u64 = 100;
+/// A move shifts expiries by a larger difference. This includes the error of measuring it.
+pub(crate) const MAX_LAG: Duration = Duration::from_millis(2 * MAX_IGNORED_DIFFERENCE_MS);
+/// Two readings may each be off by a millisecond.
+const ROUNDING_MS: u64 = 2;
 /// `shards check` fails at a larger difference, in milliseconds. A restore would cut the shards that far apart.
 const MAX_HEALTHY_DIFFERENCE_MS: u64 = 30_000;
 /// How long a reading is used. A shard's time jumps only when all its nodes restart.
@@ -107,6 +111,23 @@ impl Agreement {
             self.rpc.link(shard, |link| link.clocks = reading);
             Ok(reading)
         })
+    }
+
+    /// Waits until whatever has expired in this shard has also expired in `target`, where its deadline is `shift_ms`
+    /// later. Without a reading of its clock, it waits for as long as that can lag during a move.
+    pub(crate) async fn wait_for_time_of(&self, target: ShardId, shift_ms: i64) {
+        let began = Instant::now();
+        let lag = async {
+            let source = self.own_clocks();
+            let target = self.clocks_of(target).await.ok()??;
+            let lag_ms = source.time_origin_ms + shift_ms - target.time_origin_ms;
+            let error_ms = target.error_ms + ROUNDING_MS;
+            Some(Duration::from_millis(
+                error_ms.saturating_add_signed(lag_ms),
+            ))
+        };
+        let lag = timeout(MAX_LAG, lag).await.ok().flatten();
+        sleep_until(began + lag.unwrap_or(MAX_LAG).min(MAX_LAG)).await;
     }
 
     async fn read_clocks(&self, shard: ShardId) -> Result<Option<ClockReading>> {

@@ -43,6 +43,8 @@
 //!    the same name.
 //! 6. **Jobs whose ranges overlap run in the order of their numbers.**
 //! 7. **An operator's job cancels that of the balancer.**
+//! 8. **A key that expires in a frozen piece stays gone.** Readers have seen that, so `Accept` waits until the target's
+//!    time has reached that of the `Release`.
 
 mod admin;
 mod large;

@@ -116,17 +116,23 @@ impl Mover {
         }
         let reader = PieceReader::new(source, piece.span.clone(), shift_ms, sealed);
         let copy_began = self.store.clock().monotonic();
-        let read = self.copy_piece(piece.peer, first, reader).await?;
+        let reader = self.copy_piece(piece.peer, first, reader).await?;
         let copying = self.store.clock().monotonic() - copy_began;
         if planted::is(Bug::AcceptBeforeRelease) {
             self.committer.step(piece.peer, Step::Accept { id }).await?;
         }
         self.step_once("Release", Step::Release { id }).await?;
+        if reader.first_deadline_ms <= self.store.time_ms() {
+            self.agreement.wait_for_time_of(piece.peer, shift_ms).await;
+        }
         // Refused means that the target has accepted the piece on its own.
         self.committer.step(piece.peer, Step::Accept { id }).await?;
         self.router.refresh_routes();
         Ok(Moved {
-            progress: MoveProgress { pieces: 1, ..read },
+            progress: MoveProgress {
+                pieces: 1,
+                ..reader.read
+            },
             frozen: self.store.clock().monotonic() - began,
             copying,
         })
@@ -138,13 +144,13 @@ impl Mover {
         target: ShardId,
         mut call: PieceCall,
         mut reader: PieceReader,
-    ) -> Result<MoveProgress> {
+    ) -> Result<PieceReader> {
         (reader, call.batch) = self.read_batch(reader).await?;
         loop {
             let next = try_join(self.send_batch(target, &call), self.read_batch(reader));
             ((), (reader, call.batch)) = next.await?;
             if call.batch.is_none() {
-                return Ok(reader.read);
+                return Ok(reader);
             }
             call.opens_at = None;
             call.causes = self.committer.causes();

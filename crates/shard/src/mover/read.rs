@@ -342,6 +342,8 @@ pub(super) struct PieceReader {
     batch: WriteBatch,
     /// What has been read so far.
     pub(super) read: MoveProgress,
+    /// Nothing of that expires before this time of the source, in Unix milliseconds.
+    pub(super) first_deadline_ms: u64,
     /// Whether the last batch has been returned.
     pub(super) is_at_end: bool,
 }
@@ -359,6 +361,7 @@ impl PieceReader {
             index: Vec::new(),
             batch: WriteBatch::new(),
             read: MoveProgress::default(),
+            first_deadline_ms: u64::MAX,
             is_at_end: false,
         }
     }
@@ -395,6 +398,9 @@ impl PieceReader {
         let expires_at_ms = keys
             .expires_at_ms()
             .map(|at_ms| at_ms.saturating_add_signed(self.shift_ms));
+        if let Some(at_ms) = keys.expires_at_ms() {
+            self.first_deadline_ms = self.first_deadline_ms.min(at_ms);
+        }
         self.read.keys += 1;
         self.read.bytes += size_at(keys);
         let Some(mut collection) = collection_at(keys)? else {
@@ -408,6 +414,9 @@ impl PieceReader {
             }?;
             return Ok(());
         };
+        if collection.has_expiring_fields() {
+            self.first_deadline_ms = 0;
+        }
         self.source.inline_pages(&mut collection)?;
         let Some(prefix) = collection.subkey_prefix() else {
             if let Elements::Inline(table) = &mut collection.rows {

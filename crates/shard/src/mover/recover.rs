@@ -1,15 +1,16 @@
 //! Ends the pieces that a crash, a change of leader or a failed call has left behind.
 //!
 //! Each step here names its piece and has no effect on another. So a node may act on a state that is out of date.
+//! The deadlines of such a piece are not known, so `Accept` waits for as long as the target's time can lag.
 
 use std::sync::Arc;
 
-use firn_replica::planted::{
-    Bug, {self},
-};
+use firn_replica::planted::{self, Bug};
 use firn_replica::shard::{PieceState, Step};
 use firn_store::error::Result;
+use tokio::time::sleep;
 
+use crate::agreement::clock::MAX_LAG;
 use crate::members::list::Phase;
 use crate::mover::Mover;
 use crate::rpc::message::{Serve, call, kind};
@@ -57,6 +58,7 @@ impl Mover {
             let target = self.members.shard_info(released.piece.peer)?;
             // A shard retires only without an incoming piece.
             if target.is_none_or(|info| info.phase != Phase::Removed) {
+                sleep(MAX_LAG).await;
                 self.committer
                     .step(released.piece.peer, Step::Accept { id })
                     .await?;
@@ -101,6 +103,9 @@ impl Mover {
             None => Step::Discard { id },
         };
         let own = self.members.shard_state()?.identity.shard;
+        if matches!(step, Step::Accept { .. }) {
+            sleep(MAX_LAG).await;
+        }
         self.committer.step(own, step).await.map(drop)
     }
 }

@@ -365,6 +365,40 @@ fn a_scan_does_not_trust_a_deposed_leader() {
     }
 }
 
+#[test]
+fn a_key_that_expires_while_it_moves_stays_gone_in_a_shard_whose_time_is_behind() {
+    const FILL: &str = "for n, key in ipairs(KEYS) do redis.call('set', key, '', 'px', 2 * n) end";
+    let keys = Vec::from_iter((0..60).map(|number| format!("b{number}")));
+    let keys = Vec::from_iter(keys.iter().map(String::as_str));
+    for seed in 0..8 {
+        simulate(async {
+            let mut plan = StorePlan::new(seed, &[1, 1]);
+            plan.skew_ms = 70;
+            plan.options.max_piece_bytes = 64 << 10;
+            let mut store = Store::start(&plan).await.unwrap();
+            store.grow_to(2).await.unwrap();
+            let exists = [&["exists"], &keys[..]].concat();
+            let none = command(&mut store, &exists).await;
+            for to in [SOURCE, FIRST] {
+                command(&mut store, &[&["eval", FILL, "60"], &keys[..]].concat()).await;
+                let started = start_move(&store.access, &mut store.rng, prefix("b"), to as u16);
+                started.await.unwrap();
+                let mut counts = Vec::new();
+                while counts.last() != Some(&none) {
+                    counts.push(command(&mut store, &exists).await);
+                    sleep(Duration::from_millis(1)).await;
+                }
+                let is_falling = counts
+                    .iter()
+                    .rev()
+                    .is_sorted_by_key(|text| (text.len(), text));
+                assert!(is_falling, "seed {seed}: {counts:?}");
+                finish(&mut store).await;
+            }
+        });
+    }
+}
+
 /// A large set moves away, loses a member, and moves back before its old subkeys are swept. Returns the violation.
 pub(crate) fn set_that_moves_back(seed: u64) -> Option<String> {
     simulate(async {
