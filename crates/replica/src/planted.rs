@@ -13,8 +13,6 @@ pub enum Bug {
     FlushAhead,
     /// The leader treats its lease as valid regardless of age.
     StaleLease,
-    /// A follower that finds its leader gone votes at once, although it has promised a lease.
-    BrokenPromise,
     /// A linearizable read skips the quorum check of leadership.
     LocalRead,
     /// Truncating a conflicting log tail keeps one entry too many.
@@ -145,12 +143,11 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs that need no shards.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 36] = [
         Self::EarlyAck,
         Self::LostVote,
         Self::FlushAhead,
         Self::StaleLease,
-        Self::BrokenPromise,
         Self::LocalRead,
         Self::WrongTruncate,
         Self::DoubleApply,

@@ -30,7 +30,6 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::message::{Refusal, Request, Response, VoteRequest, VoteResponse};
 use crate::node::leader_loss::Loss;
 use crate::node::{Inner, MAINTENANCE_INTERVAL};
-use crate::planted::{self, Bug};
 use crate::raft::config::raft_vote;
 use crate::raft::errors::{raft_vote_request, vote_response};
 use crate::raft::rt::LocalInstant;
@@ -52,12 +51,18 @@ struct Candidate {
     id: Reverse<NodeId>,
 }
 
+#[derive(Clone, Copy)]
+struct Favorite {
+    candidate: Candidate,
+    until: LocalInstant,
+}
+
 /// A node's part in early elections.
 pub(super) struct Election {
     /// The end of the last lease that this node has promised.
     promised_until: tokio::sync::Mutex<LocalInstant>,
     /// The best candidate that has this node's pre-vote, and until when. Refusing worse ones avoids split votes.
-    favorite: Mutex<Option<(Candidate, LocalInstant)>>,
+    favorite: Mutex<Option<Favorite>>,
     /// Signalled while the leader is lost.
     pub(super) is_due: Notify,
 }
@@ -75,7 +80,7 @@ impl Election {
 impl Inner {
     /// Promises `leader` a lease. Call this before Raft gets its request.
     pub(super) async fn promise_lease(&self, leader: Vote) {
-        if leader.term >= self.current_term() && !planted::is(Bug::BrokenPromise) {
+        if leader.term >= self.current_term() {
             let mut promised_until = self.election.promised_until.lock().await;
             *promised_until = self.now() + self.options.timing.election_max;
         }
@@ -96,8 +101,8 @@ impl Inner {
     }
 
     fn favorite(&self) -> Option<Candidate> {
-        let (favorite, until) = (*self.election.favorite.lock())?;
-        (self.now() < until).then_some(favorite)
+        let favorite = (*self.election.favorite.lock())?;
+        (self.now() < favorite.until).then_some(favorite.candidate)
     }
 
     /// Makes a candidate this node's favorite, unless it has a better one.
@@ -111,7 +116,7 @@ impl Inner {
             return false;
         }
         let until = self.now() + self.options.timing.heartbeat * FAVORITE_HEARTBEATS;
-        *self.election.favorite.lock() = Some((candidate, until));
+        *self.election.favorite.lock() = Some(Favorite { candidate, until });
         true
     }
 

@@ -51,7 +51,6 @@ fn s42_planted_bugs_are_found() {
         (Bug::EarlyAck, &[], 16, 40),
         (Bug::LostVote, &[], 10, 150),
         (Bug::StaleLease, &[Leases, Partition, Pause], 2, 40),
-        (Bug::BrokenPromise, &[Leases, Refuse], 0, 40),
         (Bug::LocalRead, &[Partition, Delay, OneWay], 21, 40),
         (Bug::WrongTruncate, &[], 7, 60),
         (Bug::DoubleApply, &[], 0, 40),
