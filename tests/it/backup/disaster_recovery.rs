@@ -53,7 +53,11 @@ fn the_recovery_steps_undo_a_mistake() {
         .ok();
 
     let (mut temporary, mut printed) = (None::<Server>, String::new());
-    for step in recovery_steps() {
+    for mut step in recovery_steps() {
+        // The steps are for a machine with systemd, and only GNU's `mv` has this flag.
+        if cfg!(target_os = "macos") {
+            step = step.replace("mv -T ", "mv ");
+        }
         let step = step
             .replace("/var/lib/firn", root)
             .replace("s3://my-bucket/firn", backups);
