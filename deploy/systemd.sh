@@ -36,7 +36,8 @@ cp "$scratch"/firn-*/bin/firn "$root/clone/target/dist/"
 cp "$packages"/firn_*.deb "$root/test/firn.deb"
 block guides/systemd 'useradd --system' > "$root/test/install"
 block guides/deploy-cluster 'peer_addr = ' > "$root/test/node.toml"
-block guides/deploy-cluster '-keyout peer-ca.key' > "$root/test/node-certificates"
+block guides/deploy-cluster '-keyout peer-ca.key' > "$root/test/peer-authority"
+block guides/deploy-cluster '-keyout node1.key' > "$root/test/node-certificate"
 block guides/secure '-keyout ca.key' > "$root/test/authority"
 block guides/secure '-keyout server.key' > "$root/test/server-certificate"
 
@@ -100,6 +101,7 @@ systemctl disable --now --quiet firn
 
 echo "three nodes with certificates"
 sh -eu authority 2>> openssl
+sh -eu peer-authority 2>> openssl
 for n in 1 2 3; do
     ip address add 10.0.0.$n/32 dev lo
     of_node() { sed "s/node1/node$n/g; s/10\.0\.0\.1/10.0.0.$n/g; s/IP:127\.0\.0\.1/&,IP:10.0.0.$n/" "$1"; }
@@ -109,8 +111,7 @@ for n in 1 2 3; do
         /usr/lib/systemd/system/firn.service > /etc/systemd/system/$unit.service
     mkdir -p $etc
     of_node server-certificate | sh -eu 2>> openssl
-    # All have the authority that is made first.
-    of_node node-certificates | sed "$([ $n = 1 ] || echo '1,/peer-ca.key/d')" | sh -eu 2>> openssl
+    of_node node-certificate | sh -eu 2>> openssl
     echo 'a secret of this cluster' > join.txt
     cp join.txt ca.crt peer-ca.crt server.crt server.key node$n.crt node$n.key $etc
     chown -R firn $etc

@@ -56,6 +56,4 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
-      # The manual's commands need OpenSSL 3, and the system has LibreSSL.
-      - run: brew install openssl@3 && echo "$(brew --prefix openssl@3)/bin" >> "$GITHUB_PATH"
       - run: cargo test --locked --no-fail-fast

@@ -151,7 +151,7 @@ if ! has openssl; then
 fi
 guide=$root/docs/guides/secure.md
 docs=$root/docs/reference/tls.md
-(cd "$data" && awk '/^openssl /{on=1} on{print} on&&!/\\$/{on=0}' "$guide" "$docs" | sh -e >log 2>&1) || { cat "$data/log"; exit 1; }
+(cd "$data" && awk '/^(openssl|printf) /{on=1} on{print} on&&!/\\$/{on=0}' "$guide" "$docs" | sh -e >log 2>&1) || { cat "$data/log"; exit 1; }
 export CLIENT_CA="$data/ca.crt" FIRN_CA="$data/ca.crt"
 
 with=", through nginx"

@@ -125,10 +125,10 @@ fn a_certificate_of_redis_is_accepted_by_its_name_or_pinned() {
     )
     .ok();
 
-    // Without extensions, OpenSSL before 3.2 writes X.509 version 1.
+    // Without extensions, LibreSSL and OpenSSL before 3.2 write X.509 version 1.
     for line in [
         "req -newkey rsa:2048 -nodes -subj /CN=redis -keyout own.key -out own.csr",
-        "x509 -req -in own.csr -signkey own.key -days 2 -out own.crt",
+        "x509 -req -sha256 -in own.csr -signkey own.key -days 2 -out own.crt",
     ] {
         succeed(
             Command::new("openssl")
