@@ -10,6 +10,9 @@ use firn_io::rng::{Rng, mix};
 
 use crate::exit::{Exit, Failure, Result};
 
+pub(super) const MIB: u64 = 1 << 20;
+/// The `memory` of a server whose data is to be far larger.
+pub(super) const SMALL_MEMORY_BYTES: u64 = 32 * MIB;
 pub(super) const KEY_BYTES: usize = 16;
 pub(super) const SMALL_VALUE_BYTES: usize = 100;
 pub(super) const KEYS_PER_BATCH: u64 = 200;
@@ -94,7 +97,7 @@ impl Data {
     pub(super) fn scan(&self, client: &Client, range: ScanOptions, count: u64) -> Result<()> {
         let mut found = 0;
         let mut last = None;
-        for entry in client.scan(range) {
+        for entry in client.range(range) {
             let entry = entry?;
             self.check(&entry.key, Some(&entry.value))?;
             if last.as_ref() >= Some(&entry.key) {

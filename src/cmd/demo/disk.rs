@@ -22,10 +22,19 @@ pub(super) fn require_space(dir: &Path, bytes: u64) -> Result<()> {
     }
 }
 
-pub(super) fn warn_if_in_memory(dir: &Path) {
+/// Whether files in `dir` can be dropped from the page cache. Elsewhere, that advice is silently ignored.
+pub(super) fn can_evict(dir: &Path) -> bool {
+    cfg!(target_os = "linux") && !is_in_memory(dir)
+}
+
+fn is_in_memory(dir: &Path) -> bool {
     let mounts = host::read_kernel_file("/proc/self/mounts").unwrap_or_default();
     let resolved = OsFs::new().resolve(dir);
-    if resolved.is_ok_and(|dir| file_system_of(&dir, &mounts) == Some("tmpfs")) {
+    resolved.is_ok_and(|dir| file_system_of(&dir, &mounts) == Some("tmpfs"))
+}
+
+pub(super) fn warn_if_in_memory(dir: &Path) {
+    if is_in_memory(dir) {
         note(format_args!(
             "the files are in memory (tmpfs), so these figures say nothing about a disk: try TMPDIR=/var/tmp"
         ));
@@ -46,6 +55,11 @@ fn file_system_of<'a>(dir: &Path, mounts: &'a str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_in_memory_are_never_cold() {
+        assert!(!can_evict("/dev/shm".as_ref()));
+    }
 
     #[test]
     fn the_nearest_mount_counts() {

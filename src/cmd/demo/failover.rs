@@ -1,8 +1,8 @@
 //! `firn demo`: kills the leader of a three-node cluster under load and prints a timeline of acknowledged writes.
 //!
 //! Each server is a child process that runs this executable, so the kill is a real crash. Each client writes unique
-//! keys one at a time and switches servers after an error. A write is acknowledged if the server confirmed it, and
-//! unknown if it may or may not have been applied.
+//! keys one at a time, knows all nodes, and has the default settings. A write is acknowledged if a server confirmed it,
+//! and unknown if it may or may not have been applied.
 
 use std::io::Write;
 use std::path::Path;
@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use firn_client::blocking::Client;
 use firn_io::clock::{Clock, SystemClock};
 use serde_json::json;
 
@@ -30,19 +31,18 @@ type Written = Vec<(String, Option<u64>)>;
 fn write(
     id: u64,
     endpoints: &[Endpoint],
-    (clock, begin): (&SystemClock, Duration),
+    clock: &SystemClock,
+    begin: Duration,
     stop: &AtomicBool,
 ) -> Result<Written> {
-    let clients = endpoints
-        .iter()
-        .map(|endpoint| client(&endpoint.http, Duration::from_secs(2)))
-        .collect::<Result<Vec<_>>>()?;
+    let mut addresses = Vec::from_iter(endpoints.iter().map(|endpoint| endpoint.http.as_str()));
+    addresses.rotate_left(id as usize % NODES);
+    let client = Client::connect(&addresses.join(","))?;
     let mut written = Vec::new();
-    let mut at = id as usize;
     let mut number = 0_u64;
     while !stop.load(Ordering::Relaxed) {
         let key = format!("demo/{id}/{number:08}");
-        let outcome = clients[at % NODES].put(&key, key.clone());
+        let outcome = client.put(&key, key.clone());
         number += 1;
         match outcome {
             Ok(_) => {
@@ -56,7 +56,6 @@ fn write(
                 if !is_rejected {
                     written.push((key, None));
                 }
-                at += 1;
                 clock.sleep(Duration::from_millis(10));
             }
         }
@@ -109,7 +108,7 @@ fn run_demo(args: &DemoArgs, dir: &Path) -> Result<Report> {
         for id in 0..args.clients {
             let (stop, written, endpoints, clock) = (&stop, &written, &endpoints, &clock);
             scope.spawn(move || {
-                let all = write(id, endpoints, (clock, begin), stop);
+                let all = write(id, endpoints, clock, begin, stop);
                 let mut written = written.lock().unwrap_or_else(PoisonError::into_inner);
                 written.push(all);
             });

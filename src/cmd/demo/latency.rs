@@ -1,4 +1,4 @@
-//! `firn demo latency`: one client sends each kind of request in turn.
+//! `firn demo latency`: one client reads keys that are in files, and then writes.
 
 use std::path::Path;
 
@@ -24,13 +24,14 @@ pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
         text::count(KEYS)
     ));
     data.write(&client, 0..KEYS)?;
+    client.flush()?;
     let mut sorted: Vec<_> = (0..KEYS).map(key).collect();
     sorted.sort_unstable();
     let mut requests = ["get", "range of 10", "delete", "put", "batch of 10"]
         .map(|name| (name, Latencies::default()));
     let [get, range, delete, put, batch] = requests.each_mut().map(|(_, latencies)| latencies);
     let mut rng = Rng::new(1);
-    let end = host::now() + args.time;
+    let end = host::now() + args.time / 2;
     while host::now() < end {
         let number = rng.below(KEYS - GROUP);
         get.time(&mut || data.get(&client, number))?;
@@ -39,6 +40,10 @@ pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
             &*sorted[(number + GROUP) as usize],
         );
         range.time(&mut || data.scan(&client, bounds.clone(), GROUP))?;
+    }
+    let end = host::now() + args.time / 2;
+    while host::now() < end {
+        let number = rng.below(KEYS - GROUP);
         delete.time(&mut || Ok(client.delete(key(number)).map(drop)?))?;
         put.time(&mut || data.put(&client, number))?;
         batch.time(&mut || data.write(&client, number + 1..number + 1 + GROUP))?;

@@ -1,4 +1,5 @@
-//! `firn demo load`: offers gets and puts at rising rates, up to overload, and then at a lower rate again.
+//! `firn demo load`: floods a server with large requests at rising rates, up to overload, and then at a lower rate
+//! again. A light client sends gets and puts beside them.
 //!
 //! Each request has a time at which it is due, and its latency counts from then. So a request that finds all
 //! connections busy is late, and the figures show it.
@@ -12,73 +13,121 @@ use firn_io::clock::{Clock, SystemClock};
 use firn_io::rng::mix;
 
 use crate::cmd::demo::DemoArgs;
-use crate::cmd::demo::data::{Data, SMALL_VALUE_BYTES};
-use crate::cmd::demo::measure::{in_parallel, per_second, print};
+use crate::cmd::demo::data::{Data, KEYS_PER_BATCH, SMALL_VALUE_BYTES, wrong};
+use crate::cmd::demo::measure::{Latencies, in_parallel, per_second, print};
 use crate::cmd::demo::servers::start_alone;
 use crate::exit::Result;
 use crate::output::note;
 use crate::{host, text};
 
-const KEYS: u64 = 10_000;
+const KEYS: u64 = 20_000;
+const WRITTEN: &str = "written";
 const CONNECTIONS_PER_CLIENT: u64 = 8;
 /// The offered rates, relative to that of clients which never pause.
 const PERCENTS: [u64; 7] = [10, 25, 50, 75, 100, 200, 50];
+const LIGHT_PER_SECOND: u64 = 200;
+const LIGHT_CONNECTIONS: u64 = 8;
 
-pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
-    let (_server, client) = start_alone(dir, &[])?;
-    let data = Data::new(SMALL_VALUE_BYTES);
-    data.write(&client, 0..KEYS)?;
-    let connections = args.clients * CONNECTIONS_PER_CLIENT;
-    let time = args.time / PERCENTS.len() as u32;
-    note(format_args!(
-        "{connections} connections send as many gets as puts; each put waits for fsync"
-    ));
-    let keys = AtomicU64::new(KEYS);
-    let request = |index: u64| {
-        if index.is_multiple_of(2) {
-            data.get(&client, mix(index) % KEYS)
-        } else {
-            data.put(&client, keys.fetch_add(1, Ordering::Relaxed))
-        }
-    };
+/// Sends the request with this index, and checks its reply.
+type Request<'a> = &'a (dyn Fn(u64) -> Result<()> + Sync);
+
+/// The rate of connections that never pause.
+fn capacity(connections: u64, time: Duration, request: Request<'_>) -> Result<u64> {
     let next = AtomicU64::new(0);
     let began = host::now();
-    let unscheduled = in_parallel(connections, &|latencies| {
+    let latencies = in_parallel(connections, &|latencies| {
         while host::now() - began < time {
             latencies.time(&mut || request(next.fetch_add(1, Ordering::Relaxed)))?;
         }
         Ok(())
     })?;
-    let capacity = per_second(unscheduled.count(), host::now() - began);
+    Ok(per_second(latencies.count(), host::now() - began))
+}
+
+fn send_on_schedule(
+    connections: u64,
+    rate: u64,
+    time: Duration,
+    request: Request<'_>,
+) -> Result<Latencies> {
+    let clock = SystemClock::new();
+    let next = AtomicU64::new(0);
+    let began = host::now();
+    in_parallel(connections, &|latencies| loop {
+        let index = next.fetch_add(1, Ordering::Relaxed);
+        let due = began + Duration::from_secs_f64(index as f64 / rate as f64);
+        if due - began >= time {
+            return Ok(());
+        }
+        clock.sleep(due.saturating_duration_since(host::now()));
+        request(index)?;
+        latencies.0.push(host::now().saturating_duration_since(due));
+    })
+}
+
+pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
+    let (server, client) = start_alone(dir, &[])?;
+    let data = Data::new(SMALL_VALUE_BYTES);
+    data.write(&client, 0..KEYS)?;
+    client.flush()?;
+    // The writes go elsewhere, so that the keys that are read stay in files.
+    client.create_namespace(WRITTEN)?;
+    let writer = client.namespace(WRITTEN);
+    data.write(&writer, 0..KEYS)?;
+    // A count costs the server far more than the client, with which it shares the CPUs.
+    let large = |index: u64| {
+        if index.is_multiple_of(2) {
+            let first = mix(index) % (KEYS - KEYS_PER_BATCH);
+            return data.write(&writer, first..first + KEYS_PER_BATCH);
+        }
+        match client.count(ScanOptions::default())? {
+            KEYS => Ok(()),
+            count => Err(wrong(format!("a range has {count} keys instead of {KEYS}"))),
+        }
+    };
+    let light_reader = server.connect()?;
+    let light_writer = light_reader.namespace(WRITTEN);
+    let small = |index: u64| {
+        if index.is_multiple_of(2) {
+            data.get(&light_reader, mix(index) % KEYS)
+        } else {
+            data.put(&light_writer, mix(index) % KEYS)
+        }
+    };
+    let connections = args.clients * CONNECTIONS_PER_CLIENT;
     note(format_args!(
-        "they reach {} requests/s; now each request counts from when it is due",
+        "{connections} connections count ranges of {} keys, and write batches of {KEYS_PER_BATCH}",
+        text::count(KEYS)
+    ));
+    let time = args.time / PERCENTS.len() as u32;
+    let capacity = capacity(connections, time, &large)?;
+    note(format_args!(
+        "they reach {} requests/s; now they follow a schedule, beside {LIGHT_PER_SECOND} light gets and puts a second",
         text::count(capacity)
     ));
-    let clock = SystemClock::new();
-    let mut rows = Vec::new();
-    for percent in PERCENTS {
-        let rate = (capacity * percent / 100).max(1);
-        let next = AtomicU64::new(0);
-        let began = host::now();
-        let mut latencies = in_parallel(connections, &|latencies| loop {
-            let index = next.fetch_add(1, Ordering::Relaxed);
-            let due = began + Duration::from_secs_f64(index as f64 / rate as f64);
-            if due - began >= time {
-                return Ok(());
-            }
-            clock.sleep(due.saturating_duration_since(host::now()));
-            request(index)?;
-            latencies.0.push(host::now().saturating_duration_since(due));
-        })?;
-        let answered = per_second(latencies.count(), time.max(host::now() - began));
-        rows.push(vec![
-            ("load_percent", percent.into()),
-            ("offered_per_second", rate.into()),
-            ("answered_per_second", answered.into()),
-            ("p50_ms", latencies.percentile_ms(50)),
-            ("p99_ms", latencies.percentile_ms(99)),
-        ]);
-    }
-    data.scan(&client, ScanOptions::default(), keys.into_inner())?;
+    let measure = |percent: u64| {
+        std::thread::scope(|scope| {
+            let rate = (capacity * percent / 100).max(1);
+            let light =
+                scope.spawn(|| send_on_schedule(LIGHT_CONNECTIONS, LIGHT_PER_SECOND, time, &small));
+            let began = host::now();
+            let mut flood = send_on_schedule(connections, rate, time, &large)?;
+            let answered = per_second(flood.count(), time.max(host::now() - began));
+            let mut light = light
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            Ok(vec![
+                ("load_percent", percent.into()),
+                ("offered_per_second", rate.into()),
+                ("answered_per_second", answered.into()),
+                ("p50_ms", flood.percentile_ms(50)),
+                ("p99_ms", flood.percentile_ms(99)),
+                ("light_p50_ms", light.percentile_ms(50)),
+                ("light_p99_ms", light.percentile_ms(99)),
+            ])
+        })
+    };
+    let rows = PERCENTS.into_iter().map(measure).collect::<Result<_>>()?;
+    data.scan(&writer, ScanOptions::default(), KEYS)?;
     print(args, rows, &data)
 }

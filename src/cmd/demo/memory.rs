@@ -1,7 +1,7 @@
 //! `firn demo memory`: one client reads random keys while the data outgrows the server's memory.
 //!
 //! Only root can limit the page cache. So each size is read twice: as it is, and while the files are dropped from that
-//! cache again and again.
+//! cache again and again. Where they cannot be dropped, there are no cold gets.
 
 use std::path::Path;
 
@@ -10,16 +10,14 @@ use firn_io::fs::{Advice, Fs, OpenMode};
 use firn_io::rng::Rng;
 
 use crate::cmd::demo::DemoArgs;
-use crate::cmd::demo::data::Data;
-use crate::cmd::demo::disk::require_space;
+use crate::cmd::demo::data::{Data, MIB, SMALL_MEMORY_BYTES};
+use crate::cmd::demo::disk::{can_evict, require_space};
 use crate::cmd::demo::measure::{Latencies, print};
 use crate::cmd::demo::servers::start_alone;
 use crate::exit::Result;
 use crate::output::note;
 use crate::{host, text};
 
-const MIB: u64 = 1 << 20;
-const MEMORY_BYTES: u64 = 32 * MIB;
 const VALUE_BYTES: usize = 1 << 10;
 /// The sizes that are measured are these parts of `--size`.
 const DIVISORS: [u64; 4] = [64, 16, 4, 1];
@@ -38,13 +36,23 @@ fn evict_files(dir: &Path) {
 
 pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
     require_space(dir, args.size as u64)?;
-    let (server, client) = start_alone(dir, &["--memory", &MEMORY_BYTES.to_string()])?;
+    let (server, client) = start_alone(dir, &["--memory", &SMALL_MEMORY_BYTES.to_string()])?;
     let data = Data::new(VALUE_BYTES);
     note(format_args!(
-        "writing {} to a server with {} of memory; for cold gets, Linux drops its files from the page cache",
+        "writing {} to a server with {} of memory",
         text::size(args.size as u64),
-        text::size(MEMORY_BYTES)
+        text::size(SMALL_MEMORY_BYTES)
     ));
+    let can_evict = can_evict(dir);
+    if can_evict {
+        note(format_args!(
+            "for cold gets, its files are dropped from the page cache"
+        ));
+    } else {
+        note(format_args!(
+            "cold gets are left out: they need Linux, and files on a disk"
+        ));
+    }
     let time = args.time / (2 * DIVISORS.len() as u32);
     let mut rng = Rng::new(1);
     let mut written = 0;
@@ -53,19 +61,26 @@ pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
         let keys = ((args.size / VALUE_BYTES) as u64 / divisor).max(1);
         let bytes = keys * VALUE_BYTES as u64;
         data.write(&client, written..keys)?;
+        client.flush()?;
         written = keys;
         note(format_args!("reading among {}", text::size(bytes)));
-        let mut warm = Latencies::default();
-        let mut cold = Latencies::default();
-        for (latencies, is_cold) in [(&mut warm, false), (&mut cold, true)] {
+        let mut read = |reads_per_eviction: Option<u64>| -> Result<Latencies> {
+            let mut latencies = Latencies::default();
             let end = host::now() + time;
             while host::now() < end {
-                if is_cold && latencies.count().is_multiple_of(READS_PER_EVICTION) {
+                if reads_per_eviction.is_some_and(|reads| latencies.count().is_multiple_of(reads)) {
                     evict_files(dir);
                 }
                 latencies.time(&mut || data.get(&client, rng.below(keys)))?;
             }
-        }
+            Ok(latencies)
+        };
+        let mut warm = read(None)?;
+        let mut cold = if can_evict {
+            read(Some(READS_PER_EVICTION))?
+        } else {
+            Latencies::default()
+        };
         rows.push(vec![
             ("data_mib", (bytes / MIB).into()),
             (

@@ -26,13 +26,13 @@ use crate::{host, signals};
 pub(crate) enum Promise {
     /// One client puts, gets, reads ranges and deletes
     Latency,
-    /// The clients write batches as fast as they can
+    /// The clients overwrite a store that is far larger than its memory, as fast as they can
     Throughput,
     /// One client reads while the data grows far beyond the server's memory
     Memory,
     /// The server is killed with SIGKILL while the clients write batches
     Crash,
-    /// Requests arrive on a schedule, up to twice as fast as the server can answer
+    /// A light client gets and puts, while large requests arrive up to twice as fast as the server can answer
     Load,
     /// The leader of three nodes is killed with SIGKILL while the clients write
     Failover,
@@ -40,9 +40,9 @@ pub(crate) enum Promise {
 
 /// Show latency, throughput, large data, recovery, overload or failover on this machine
 ///
-/// Starts servers as child processes, and sends them requests over HTTP. Every write waits for fsync. The data is read
-/// back, and the command exits with code 5 if a value is lost or wrong. The files are below TMPDIR, which should be on
-/// a disk, and are removed afterwards.
+/// Starts servers as child processes, and sends them the Rust client's default requests over HTTP. Every write has an
+/// idempotency key, and waits for fsync. The data is read back, and the command exits with code 5 if a value is lost or
+/// wrong. The files are below TMPDIR, which should be on a disk, and are removed afterwards.
 ///
 /// With --shards, a store grows from one shard to three while the clients read and write, and the balancer spreads the
 /// data. The command reports the latencies and errors that the clients saw, and exits with code 5 if a value is wrong.
@@ -51,7 +51,7 @@ pub(crate) struct DemoArgs {
     /// What to show [default: failover]
     #[arg(value_enum, conflicts_with = "shards")]
     pub(crate) promise: Option<Promise>,
-    /// Size of the data that `memory` writes, and the most that `throughput` writes
+    /// Size of the data in `memory` and `throughput`
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "1GiB", requires = "promise")]
     pub(crate) size: usize,
     /// Grow a store from one shard to three instead of killing a leader
@@ -68,8 +68,10 @@ pub(crate) struct DemoArgs {
     /// Number of clients; `latency` and `memory` measure with one, and `load` gives each eight connections
     #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=256))]
     pub(crate) clients: u64,
-    /// Duration of the load; with --shards, half of it is before the store grows, and half afterwards
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "10s")]
+    /// Duration of the load; with --shards, half of it is before the store grows, and half afterwards. For
+    /// `throughput` and `load`, the default is 1m
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "10s",
+        default_value_ifs([("promise", "throughput", "1m"), ("promise", "load", "1m")]))]
     pub(crate) time: Duration,
     /// Election timeout, passed to `firn serve`
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "500ms")]

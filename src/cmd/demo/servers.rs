@@ -15,6 +15,8 @@ use crate::host;
 
 /// Timeout for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// One for each thread of the largest demo.
+const MAX_CONNECTIONS: usize = 2_048;
 
 /// A server process, shared with the signal handler.
 type Process = Arc<Mutex<Child>>;
@@ -42,6 +44,14 @@ pub(super) struct Server {
 }
 
 impl Server {
+    /// A client with default requests. It retries only once, so that it soon notices a killed server.
+    pub(super) fn connect(&self) -> Result<Client> {
+        let builder = firn_client::Client::builder(&self.http).deadline(READY_TIMEOUT);
+        Ok(Client::build(
+            builder.retries(1).connections(MAX_CONNECTIONS),
+        )?)
+    }
+
     /// The resident memory that no file backs. Only Linux reports it.
     pub(super) fn memory_bytes(&self) -> Option<u64> {
         let pid = self.process.lock().ok()?.id();
@@ -101,8 +111,7 @@ pub(super) fn start(
 /// Starts a server that is no node, and returns it with a client.
 pub(super) fn start_alone(dir: &Path, flags: &[&str]) -> Result<(Server, Client)> {
     let server = spawn(dir, "127.0.0.1:0", flags)?;
-    let builder = firn_client::Client::builder(&server.http).deadline(READY_TIMEOUT);
-    let client = Client::build(builder.retries(0).idempotency_keys(false))?;
+    let client = server.connect()?;
     Ok((server, client))
 }
 

@@ -1,48 +1,75 @@
-//! `firn demo throughput`: the clients write new keys as fast as they can.
+//! `firn demo throughput`: the clients fill a store far beyond its memory, and overwrite it as fast as they can.
+//!
+//! Only the overwrites are measured. A new store is faster, because it has little to compact.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use firn_client::ScanOptions;
+use firn_io::rng::mix;
 
 use crate::cmd::demo::DemoArgs;
-use crate::cmd::demo::data::{Data, KEY_BYTES, KEYS_PER_BATCH, SMALL_VALUE_BYTES};
-use crate::cmd::demo::measure::{in_parallel, per_second, print};
+use crate::cmd::demo::data::{
+    Data, KEY_BYTES, KEYS_PER_BATCH, MIB, SMALL_MEMORY_BYTES, SMALL_VALUE_BYTES,
+};
+use crate::cmd::demo::disk::require_space;
+use crate::cmd::demo::measure::{Row, in_parallel, per_second, print};
 use crate::cmd::demo::servers::start_alone;
 use crate::exit::Result;
 use crate::output::note;
 use crate::{host, text};
 
+/// Batches of one key get this part of `--time`, after the large ones have had all of it.
+const SINGLE_KEY_DIVISOR: u32 = 10;
+
 pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
-    let (_server, client) = start_alone(dir, &[])?;
+    require_space(dir, args.size as u64)?;
+    let (_server, client) = start_alone(dir, &["--memory", &SMALL_MEMORY_BYTES.to_string()])?;
     let data = Data::new(SMALL_VALUE_BYTES);
-    let keys_per_row = (args.size / 2 / (KEY_BYTES + SMALL_VALUE_BYTES)).max(1) as u64;
+    let keys = (args.size / (KEY_BYTES + SMALL_VALUE_BYTES)) as u64;
+    let keys = keys.max(1).next_multiple_of(KEYS_PER_BATCH);
     note(format_args!(
-        "{} clients write up to {} in values of {SMALL_VALUE_BYTES} bytes; each write waits for fsync",
+        "{} clients write {} in values of {SMALL_VALUE_BYTES} bytes to a server with {} of memory",
         args.clients,
-        text::size(args.size as u64)
+        text::size(args.size as u64),
+        text::size(SMALL_MEMORY_BYTES)
     ));
     let next = AtomicU64::new(0);
-    let mut rows = Vec::new();
-    for keys in [1, KEYS_PER_BATCH] {
-        let end = next.load(Ordering::Relaxed) + keys_per_row;
+    in_parallel(args.clients, &|_| loop {
+        let first = next.fetch_add(KEYS_PER_BATCH, Ordering::Relaxed);
+        if first >= keys {
+            return Ok(());
+        }
+        data.write(&client, first..first + KEYS_PER_BATCH)?;
+    })?;
+    note(format_args!(
+        "now they overwrite random keys for {}; each write waits for fsync",
+        firn_api::duration::print(args.time)
+    ));
+    let overwrite = |keys_per_batch: u64, time: Duration| -> Result<Row> {
         let began = host::now();
         let mut latencies = in_parallel(args.clients, &|latencies| {
-            while host::now() - began < args.time / 2 && next.load(Ordering::Relaxed) < end {
-                let first = next.fetch_add(keys, Ordering::Relaxed);
-                latencies.time(&mut || data.write(&client, first..first + keys))?;
+            while host::now() - began < time {
+                let first = mix(next.fetch_add(1, Ordering::Relaxed)) % (keys - keys_per_batch + 1);
+                latencies.time(&mut || data.write(&client, first..first + keys_per_batch))?;
             }
             Ok(())
         })?;
-        let rate = per_second(keys * latencies.count(), host::now() - began);
-        rows.push(vec![
-            ("keys_per_batch", keys.into()),
+        let rate = per_second(keys_per_batch * latencies.count(), host::now() - began);
+        Ok(vec![
+            ("keys_per_batch", keys_per_batch.into()),
+            ("data_mib", (args.size as u64 / MIB).into()),
+            ("seconds", time.as_secs().into()),
             ("keys_per_second", rate.into()),
             ("p50_ms", latencies.percentile_ms(50)),
             ("p99_ms", latencies.percentile_ms(99)),
-        ]);
-    }
+        ])
+    };
+    // The large batches follow the load without a pause, in which compactions could catch up.
+    let batches = overwrite(KEYS_PER_BATCH, args.time)?;
+    let single_keys = overwrite(1, args.time / SINGLE_KEY_DIVISOR)?;
     note(format_args!("reading back all keys"));
-    data.scan(&client, ScanOptions::default(), next.into_inner())?;
-    print(args, rows, &data)
+    data.scan(&client, ScanOptions::default(), keys)?;
+    print(args, vec![single_keys, batches], &data)
 }

@@ -53,6 +53,16 @@ fn each_promise_of_one_server_is_shown_with_checked_data() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
+fn default_clients_know_the_outcome_of_every_write_in_a_failover() {
+    let flags = "demo failover --clients 3 --time 3s --format json";
+    let args: Vec<&str> = flags.split(' ').collect();
+    let report: Value = serde_json::from_slice(&TestDir::new().run(&args).ok()).unwrap();
+    assert!(report["acknowledged"].as_u64().unwrap() > 0, "{report}");
+    assert_eq!(report["unknown"], 0);
+}
+
+#[test]
 fn a_benchmark_writes_what_it_announces_whatever_its_batches() {
     let dir = TestDir::new();
     let flags = "bench --mix fillrandom --keys 1001 --batch 200 --format json";
