@@ -349,7 +349,7 @@ settings! {
         "Log level: error, warn, info, debug or trace."
         log_level level;
     "log.slow_request" "FIRN_LOG_SLOW_REQUEST" "--log-slow-request" "DURATION" "1s"
-        "Duration above which a request is logged as a warning."
+        "Duration above which a request is logged as a warning. Beyond 100 in 10 s, the level is `debug`."
         slow_request time;
     "limits.store_bytes" "FIRN_LIMITS_STORE_BYTES" "--limits-store-bytes" "SIZE" "0B"
         "Size of this server's data, after compression, above which writes that add data are rejected. Nothing is \

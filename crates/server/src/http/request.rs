@@ -146,7 +146,11 @@ impl Drop for Request {
         let took_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         if elapsed >= self.slow && !is_long_lived {
             let path = self.uri.path();
-            tracing::warn!(op, code, path, took_ms, "slow request");
+            match self.metrics.slow_warnings.take(self.now()) {
+                Some(0) => tracing::warn!(op, code, path, took_ms, "slow request"),
+                Some(skipped) => tracing::warn!(op, code, path, took_ms, skipped, "slow request"),
+                None => tracing::debug!(op, code, path, took_ms, "slow request"),
+            }
             let history = &self.metrics.history;
             history.record_slow(self.proto, op, code, path, elapsed);
         } else {

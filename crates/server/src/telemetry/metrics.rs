@@ -28,6 +28,7 @@ use crate::task_health::TaskHealth;
 use crate::telemetry::data_disk::DataDisk;
 use crate::telemetry::health;
 use crate::telemetry::history::History;
+use crate::telemetry::log_quota::LogQuota;
 use crate::telemetry::metrics::certificates::CertificateCollector;
 use crate::telemetry::metrics::reclaim::ReclaimCollector;
 use crate::telemetry::metrics::shards::{ShardCollector, with_shard_label};
@@ -78,6 +79,7 @@ pub struct Metrics {
     pub dropped_messages: Counter,
     /// Recent history for the console.
     pub history: Arc<History>,
+    pub(crate) slow_warnings: LogQuota,
     /// The backup task, if backups are configured.
     pub backups: Option<Arc<Backups>>,
     /// The registry of background tasks.
@@ -176,6 +178,7 @@ impl Metrics {
             failed_handshakes,
             dropped_messages,
             history,
+            slow_warnings: LogQuota::default(),
             backups,
             tasks,
             disk,
