@@ -22,7 +22,7 @@ pub(super) fn require_space(dir: &Path, bytes: u64) -> Result<()> {
     }
 }
 
-/// Whether files in `dir` can be dropped from the page cache. Elsewhere, that advice is silently ignored.
+/// Whether files in `dir` can be dropped from the page cache. macOS and tmpfs keep them, without an error.
 pub(super) fn can_evict(dir: &Path) -> bool {
     cfg!(target_os = "linux") && !is_in_memory(dir)
 }

@@ -22,6 +22,8 @@ use crate::output::{self, ReportFormat, note};
 const NODES: usize = 3;
 /// Time span of one timeline row.
 const STEP_MS: u64 = 500;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A client's keys, each with its acknowledgement time in milliseconds since the start, or `None` if the outcome is
 /// unknown.
@@ -161,6 +163,21 @@ fn run_demo(args: &DemoArgs, dir: &Path) -> Result<Report> {
     })
 }
 
+/// The position and the ID of the leader. On a busy machine, an election may be under way.
+fn find_leader(endpoints: &[Endpoint], clock: &SystemClock) -> Result<(usize, u64)> {
+    let deadline = clock.monotonic() + STATUS_TIMEOUT;
+    while clock.monotonic() < deadline {
+        for (at, endpoint) in endpoints.iter().enumerate() {
+            let status = client(&endpoint.http, STATUS_TIMEOUT)?.cluster()?;
+            if status.leader == Some(status.node) {
+                return Ok((at, status.node));
+            }
+        }
+        clock.sleep(POLL_INTERVAL);
+    }
+    Err(Failure::new(Exit::Unreachable, "the cluster has no leader"))
+}
+
 /// Kills the leader after a third of the run and restarts it after two thirds.
 fn kill_and_restart_leader(
     args: &DemoArgs,
@@ -171,26 +188,15 @@ fn kill_and_restart_leader(
     begin: Duration,
 ) -> Result<(u64, u64, u64)> {
     clock.sleep(args.time / 3);
-    let leader_of = |address: &str| -> Result<(u64, Option<u64>)> {
-        let status = client(address, Duration::from_secs(5))?.cluster()?;
-        Ok((status.node, status.leader))
-    };
-    let mut found = None;
-    for (at, endpoint) in endpoints.iter().enumerate() {
-        let (node, leader) = leader_of(&endpoint.http)?;
-        if leader == Some(node) {
-            found = Some((at, node));
-        }
-    }
-    let Some((at, leader)) = found else {
-        return Err(Failure::new(Exit::Unreachable, "the cluster has no leader"));
-    };
+    let (at, leader) = find_leader(endpoints, clock)?;
     // Dropping the server sends SIGKILL.
     servers[at] = None;
     let killed_at = (clock.monotonic() - begin).as_millis() as u64;
     note(format_args!("killed the leader, node {leader}"));
     clock.sleep(args.time / 3);
-    let (_, next) = leader_of(&endpoints[(at + 1) % NODES].http)?;
+    let next = client(&endpoints[(at + 1) % NODES].http, STATUS_TIMEOUT)?
+        .cluster()?
+        .leader;
     servers[at] = Some(start(dir, at, endpoints, &args.server_flags())?);
     note(format_args!("restarted node {leader}"));
     clock.sleep(args.time / 3);

@@ -108,8 +108,11 @@ pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
     let measure = |percent: u64| {
         std::thread::scope(|scope| {
             let rate = (capacity * percent / 100).max(1);
-            let light =
-                scope.spawn(|| send_on_schedule(LIGHT_CONNECTIONS, LIGHT_PER_SECOND, time, &small));
+            // Above the capacity, the flood lasts longer than its schedule.
+            let light_time = time.max(time * percent as u32 / 100);
+            let light = scope.spawn(move || {
+                send_on_schedule(LIGHT_CONNECTIONS, LIGHT_PER_SECOND, light_time, &small)
+            });
             let began = host::now();
             let mut flood = send_on_schedule(connections, rate, time, &large)?;
             let answered = per_second(flood.count(), time.max(host::now() - began));

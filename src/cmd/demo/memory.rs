@@ -24,6 +24,12 @@ const DIVISORS: [u64; 4] = [64, 16, 4, 1];
 /// So few reads bring little of the data back into the page cache.
 const READS_PER_EVICTION: u64 = 100;
 
+#[derive(PartialEq)]
+enum PageCache {
+    Warm,
+    Cold,
+}
+
 fn evict_files(dir: &Path) {
     let fs = OsFs::new();
     for entry in fs.list(dir).unwrap_or_default() {
@@ -64,20 +70,21 @@ pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
         client.flush()?;
         written = keys;
         note(format_args!("reading among {}", text::size(bytes)));
-        let mut read = |reads_per_eviction: Option<u64>| -> Result<Latencies> {
+        let mut read = |cache: PageCache| -> Result<Latencies> {
             let mut latencies = Latencies::default();
             let end = host::now() + time;
             while host::now() < end {
-                if reads_per_eviction.is_some_and(|reads| latencies.count().is_multiple_of(reads)) {
+                if cache == PageCache::Cold && latencies.count().is_multiple_of(READS_PER_EVICTION)
+                {
                     evict_files(dir);
                 }
                 latencies.time(&mut || data.get(&client, rng.below(keys)))?;
             }
             Ok(latencies)
         };
-        let mut warm = read(None)?;
+        let mut warm = read(PageCache::Warm)?;
         let mut cold = if can_evict {
-            read(Some(READS_PER_EVICTION))?
+            read(PageCache::Cold)?
         } else {
             Latencies::default()
         };

@@ -32,7 +32,7 @@ pub(crate) enum Promise {
     Memory,
     /// The server is killed with SIGKILL while the clients write batches
     Crash,
-    /// A light client gets and puts, while large requests arrive up to twice as fast as the server can answer
+    /// A light client gets and puts, while other connections flood the server with large requests
     Load,
     /// The leader of three nodes is killed with SIGKILL while the clients write
     Failover,
@@ -45,13 +45,14 @@ pub(crate) enum Promise {
 /// wrong. The files are below TMPDIR, which should be on a disk, and are removed afterwards.
 ///
 /// With --shards, a store grows from one shard to three while the clients read and write, and the balancer spreads the
-/// data. The command reports the latencies and errors that the clients saw, and exits with code 5 if a value is wrong.
+/// data. These clients never retry, and send no idempotency keys. The command reports their latencies and errors, and
+/// exits with code 5 if a value is wrong.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
     /// What to show [default: failover]
     #[arg(value_enum, conflicts_with = "shards")]
     pub(crate) promise: Option<Promise>,
-    /// Size of the data in `memory` and `throughput`
+    /// Size of the data that `memory` writes, and that `throughput` writes before its --time begins
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "1GiB", requires = "promise")]
     pub(crate) size: usize,
     /// Grow a store from one shard to three instead of killing a leader

@@ -15,8 +15,8 @@ use crate::host;
 
 /// Timeout for the cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// One for each thread of the largest demo.
-const MAX_CONNECTIONS: usize = 2_048;
+/// A client queues further calls. So many fit in the usual limit of 1,024 open files.
+const MAX_CONNECTIONS: usize = 256;
 
 /// A server process, shared with the signal handler.
 type Process = Arc<Mutex<Child>>;
@@ -44,7 +44,8 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// A client with default requests. It retries only once, so that it soon notices a killed server.
+    /// A client with default requests. It retries only once, so that it soon notices a killed server. Without any
+    /// retry, it would send no idempotency keys.
     pub(super) fn connect(&self) -> Result<Client> {
         let builder = firn_client::Client::builder(&self.http).deadline(READY_TIMEOUT);
         Ok(Client::build(

@@ -22,6 +22,7 @@ use crate::{host, text};
 
 /// Batches of one key get this part of `--time`, after the large ones have had all of it.
 const SINGLE_KEY_DIVISOR: u32 = 10;
+const KEYS_PER_NOTE: u64 = 10_000 * KEYS_PER_BATCH;
 
 pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
     require_space(dir, args.size as u64)?;
@@ -40,6 +41,13 @@ pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
         let first = next.fetch_add(KEYS_PER_BATCH, Ordering::Relaxed);
         if first >= keys {
             return Ok(());
+        }
+        if first > 0 && first.is_multiple_of(KEYS_PER_NOTE) {
+            note(format_args!(
+                "{} of {} keys",
+                text::count(first),
+                text::count(keys)
+            ));
         }
         data.write(&client, first..first + KEYS_PER_BATCH)?;
     })?;
@@ -60,7 +68,7 @@ pub(super) fn run(args: &DemoArgs, dir: &Path) -> Result<()> {
         Ok(vec![
             ("keys_per_batch", keys_per_batch.into()),
             ("data_mib", (args.size as u64 / MIB).into()),
-            ("seconds", time.as_secs().into()),
+            ("seconds", time.as_secs_f64().into()),
             ("keys_per_second", rate.into()),
             ("p50_ms", latencies.percentile_ms(50)),
             ("p99_ms", latencies.percentile_ms(99)),
