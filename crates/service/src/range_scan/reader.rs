@@ -11,9 +11,11 @@ use firn_engine::ScanOptions;
 use firn_kv::Kv;
 use firn_kv::view::collections::TypedValues;
 use firn_replica::cancellation::Cancellation;
+use firn_replica::transport::BoxFuture;
 use firn_shard::Shards;
 use firn_shard::scan::Scanner;
 use firn_shard::scan::range::{ScanReader, ShardedEntries, ShardedScan};
+use firn_shard::scan::snapshot::LocalData;
 use firn_store::access::{Caller, Right};
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result};
@@ -26,6 +28,9 @@ use firn_store::{Store, limits};
 use crate::range_scan::query::RangeQuery;
 use crate::range_scan::scan::{LocalSource, RangeScan, Sink, Source};
 use crate::range_scan::snapshots::Snapshots;
+
+/// Breaks with a scan that has finished, or continues with one that is at its start.
+type Attempt<S> = ControlFlow<RangeScan<S>, RangeScan<S>>;
 
 /// How often a count looks whether its client has left.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -158,18 +163,10 @@ impl RangeReader {
                 .await?;
             scan.snapshot = Some(Arc::clone(&snapshot));
             if let Some(local) = snapshot.local() {
-                let _frozen = local.time.freeze();
-                let open = |scan: &_| {
-                    self.source_in(
-                        &Caller::UNRESTRICTED,
-                        scan,
-                        &local.scoped,
-                        local.snapshot.clone(),
-                    )
+                scan = match self.read_new_snapshot(scan, local, is_page).await? {
+                    ControlFlow::Break(scan) => return Ok(scan),
+                    ControlFlow::Continue(scan) => scan,
                 };
-                if scan.read_inline(open).is_ok() {
-                    return Ok(scan);
-                }
             }
             scan.source = Source::fetched(VecDeque::new(), Some(snapshot.source(&request)));
             return Ok(scan);
@@ -183,6 +180,7 @@ impl RangeReader {
                 ControlFlow::Break(scan) => return Ok(scan),
                 ControlFlow::Continue(scan) => scan,
             };
+            self.admit(&scan)?;
             let range_reader = Arc::clone(self);
             let caller = caller.clone();
             let read = Box::pin(self.store.queue(scan.work_kind(), move || {
@@ -200,6 +198,78 @@ impl RangeReader {
             };
         }
         Box::pin(self.start_sharded_scan(caller, scan, is_page)).await
+    }
+
+    /// Breaks with the finished scan if it is short, or if it is a page that one job can read. Fetching its entries
+    /// would take several turns in the queue, and an overloaded server would rarely grant them all in time.
+    async fn read_new_snapshot<S: Sink>(
+        self: &Arc<Self>,
+        mut scan: RangeScan<S>,
+        local: &Arc<LocalData>,
+        is_page: bool,
+    ) -> Result<Attempt<S>> {
+        let inline = {
+            let _frozen = local.time.freeze();
+            scan.read_inline(|scan| self.snapshot_source(scan, local))
+        };
+        match inline {
+            Ok(()) => return Ok(ControlFlow::Break(scan)),
+            Err(_) if !is_page => return Ok(ControlFlow::Continue(scan)),
+            Err(Obstacle::Work) => {}
+            Err(Obstacle::Disk) => {
+                scan = match self
+                    .read_snapshot_in_job(WorkKind::Small, scan, local)
+                    .await?
+                {
+                    ControlFlow::Break(scan) => return Ok(ControlFlow::Break(scan)),
+                    ControlFlow::Continue(scan) => scan,
+                };
+            }
+        }
+        self.admit(&scan)?;
+        self.read_snapshot_in_job(scan.work_kind(), scan, local)
+            .await
+    }
+
+    fn read_snapshot_in_job<S: Sink>(
+        self: &Arc<Self>,
+        kind: WorkKind,
+        mut scan: RangeScan<S>,
+        local: &Arc<LocalData>,
+    ) -> BoxFuture<'_, Result<Attempt<S>>> {
+        let range_reader = Arc::clone(self);
+        let local = Arc::clone(local);
+        Box::pin(self.store.queue(kind, move || {
+            let _frozen = local.time.freeze();
+            let open = |scan: &_| range_reader.snapshot_source(scan, &local);
+            let is_done = match kind {
+                WorkKind::Small => scan.read_from_disk(open),
+                _ => scan.read_in_queue(open),
+            };
+            if is_done {
+                Ok(ControlFlow::Break(scan))
+            } else {
+                Ok(ControlFlow::Continue(scan))
+            }
+        }))
+    }
+
+    /// A flood refuses the first page of a client's long range. A later page is part of work that has begun.
+    fn admit<S: Sink>(&self, scan: &RangeScan<S>) -> Result<()> {
+        if scan.sink.is_for_client() && scan.query.cursor.is_none() {
+            self.store.pool().admit_read()?;
+        }
+        Ok(())
+    }
+
+    /// The caller has checked permissions, and has frozen the time.
+    fn snapshot_source<S: Sink>(&self, scan: &RangeScan<S>, local: &LocalData) -> Result<Source> {
+        self.source_in(
+            &Caller::UNRESTRICTED,
+            scan,
+            &local.scoped,
+            local.snapshot.clone(),
+        )
     }
 
     async fn start_sharded_scan<S: Sink>(
@@ -236,6 +306,7 @@ impl RangeReader {
             ControlFlow::Break(scan) => return Ok(scan),
             ControlFlow::Continue(scan) => scan,
         };
+        self.admit(&scan)?;
         let caller = caller.clone();
         // A scan judges expiry by the time at which it is opened, so that must not wait in the queue.
         let open = move || {
@@ -251,7 +322,7 @@ impl RangeReader {
         caller: &Caller,
         mut scan: RangeScan<S>,
         snapshot: Option<CollectionSnapshot>,
-    ) -> Result<ControlFlow<RangeScan<S>, RangeScan<S>>> {
+    ) -> Result<Attempt<S>> {
         match scan.read_inline(|scan| self.local_source(caller, scan, snapshot.clone())) {
             Ok(()) => return Ok(ControlFlow::Break(scan)),
             Err(Obstacle::Work) => {

@@ -131,7 +131,7 @@ enum ExpiryWait {
 pub struct RangeScan<S> {
     /// The receiver of the entries.
     pub sink: S,
-    store: Arc<Store>,
+    pub(super) store: Arc<Store>,
     pub(super) query: RangeQuery,
     /// The range, without the part before the cursor.
     pub(super) bounds: Bounds,

@@ -2,20 +2,37 @@
 //!
 //! A range that turns out to be longer starts again there, so it holds no memory while it waits. So does one that
 //! fails: the full scan reports the error, after the entries before it.
+//!
+//! In a flood of long ranges, those first attempts alone would occupy the CPUs. So they then end sooner.
 
 use firn_store::error::Result;
-use firn_store::pool::{Obstacle, try_inline, within_budget};
+use firn_store::pool::{ENTRY_NANOS, Obstacle, SMALL_WORK_NANOS, spend, try_inline, within_budget};
 
 use crate::range_scan::scan::{RangeScan, Sink, Source};
 
+/// A range with a higher limit, or with none, may be long.
+const MAX_SHORT_LIMIT: u64 = (SMALL_WORK_NANOS / ENTRY_NANOS) as u64;
+/// The budget of such a range in a flood: about 40 small entries.
+const FLOOD_NANOS: usize = SMALL_WORK_NANOS / 8;
+
 impl<S: Sink> RangeScan<S> {
+    /// Reads under the caller's budget. Returns whether the range has ended.
+    fn attempt(&mut self, open: impl FnOnce(&Self) -> Result<Source>) -> bool {
+        let may_be_long = self.query.limit.is_none_or(|limit| limit > MAX_SHORT_LIMIT);
+        if may_be_long && self.store.pool().is_flooded() {
+            // Nothing is spent yet, so this fits.
+            let _ = spend(SMALL_WORK_NANOS - FLOOD_NANOS);
+        }
+        open(self).is_ok_and(|source| self.read_whole(source))
+    }
+
     /// Reads the range on the thread of its connection. After an obstacle, the scan is at its start again.
     pub(super) fn read_inline(
         &mut self,
         open: impl FnOnce(&Self) -> Result<Source>,
     ) -> Result<(), Obstacle> {
         let empty_sink = self.sink.clone();
-        let obstacle = match try_inline(|| open(self).is_ok_and(|source| self.read_whole(source))) {
+        let obstacle = match try_inline(|| self.attempt(open)) {
             Ok(true) => return Ok(()),
             Ok(false) => Obstacle::Work,
             Err(obstacle) => obstacle,
@@ -27,11 +44,20 @@ impl<S: Sink> RangeScan<S> {
     /// Like [`RangeScan::read_inline`], but waits for the disk. Returns whether the range was short.
     pub(super) fn read_from_disk(&mut self, open: impl FnOnce(&Self) -> Result<Source>) -> bool {
         let empty_sink = self.sink.clone();
-        let is_short =
-            within_budget(|| open(self).is_ok_and(|source| self.read_whole(source))) == Some(true);
+        let is_short = within_budget(|| self.attempt(open)) == Some(true);
         if !is_short {
             self.rewind(empty_sink);
         }
         is_short
+    }
+
+    /// Like [`RangeScan::read_from_disk`], for a page of any length. It gives up at an error or an overdue key.
+    pub(super) fn read_in_queue(&mut self, open: impl FnOnce(&Self) -> Result<Source>) -> bool {
+        let empty_sink = self.sink.clone();
+        let is_done = open(self).is_ok_and(|source| self.read_whole(source));
+        if !is_done {
+            self.rewind(empty_sink);
+        }
+        is_done
     }
 }

@@ -397,7 +397,7 @@ impl OpenSnapshot {
     }
 
     /// The data of a first page, unless the store has shards.
-    pub(super) fn local(&self) -> Option<&LocalData> {
+    pub(super) fn local(&self) -> Option<&Arc<LocalData>> {
         self.new.as_ref()?.local()
     }
 

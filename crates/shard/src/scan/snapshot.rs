@@ -82,7 +82,7 @@ pub struct LocalData {
 
 impl RangeSnapshot {
     /// The data, unless the store has shards.
-    pub fn local(&self) -> Option<&LocalData> {
+    pub fn local(&self) -> Option<&Arc<LocalData>> {
         match &self.data {
             Data::Local(data) => Some(data),
             Data::Sharded { .. } => None,

@@ -6,6 +6,7 @@
 //!
 //! The server's own work, such as probes and background tasks, never waits there: see [`Pool::run`].
 
+mod flood;
 mod policy;
 mod queue;
 mod request;
@@ -28,7 +29,7 @@ pub use request::unless_client_leaves;
 use request::{AnyValue, AnyWork};
 use tokio::sync::{Semaphore, watch};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, RETRY_LATER_MS, Result};
 
 /// The work that a read may do outside the queue: about 300 small entries, or 200 kB.
 pub const SMALL_WORK_NANOS: usize = 100_000;
@@ -186,6 +187,23 @@ impl Pool {
                 .await?
                 .ok_or_else(|| self.lost_job())
         })
+    }
+
+    /// Whether so many large reads go unserved that even their attempts with [`try_inline`] starve the queue.
+    pub fn is_flooded(&self) -> bool {
+        self.queue.is_flooded()
+    }
+
+    /// Call this before a large read is queued, if its protocol can refuse it and keep the connection.
+    ///
+    /// # Errors
+    /// `overloaded` in a flood, while enough reads are waiting.
+    pub fn admit_read(&self) -> Result<()> {
+        if self.queue.admit() {
+            return Ok(());
+        }
+        let detail = "far more large reads arrive than the server can answer: try again later, or with a limit of 100";
+        Err(Error::overloaded(detail, RETRY_LATER_MS))
     }
 
     /// The state of the queue.

@@ -288,7 +288,13 @@ impl<W> Policy<W> {
         self.lines().map(VecDeque::len).sum()
     }
 
-    /// How long the oldest of them has waited.
+    /// How long the oldest job has waited that is no write, and has not begun.
+    pub(super) fn delay_to_begin(&self, now: Duration) -> Duration {
+        let oldest = self.levels[0].others.front();
+        oldest.map_or(Duration::ZERO, |job| now.saturating_sub(job.since))
+    }
+
+    /// How long the oldest job that wants a place has waited.
     pub(super) fn delay(&self, now: Duration) -> Duration {
         let ends = self
             .lines()

@@ -16,12 +16,15 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use super::flood::Flood;
 use super::policy::{Candidate, JobId, LEASE, Policy};
 
 /// A job offers its place after this time.
 const SLICE: Duration = Duration::from_millis(1);
 /// After this long without a place, a job runs up to its next checkpoint, to notice its timeout or a `SCRIPT KILL`.
 const MAX_LEASES_ASLEEP: usize = 20;
+/// In a flood, new reads are refused while the queue is this long.
+const MAX_FLOOD_DELAY: Duration = Duration::from_millis(100);
 
 thread_local! {
     static HAS_USED_SLICE: Cell<bool> = const { Cell::new(false) };
@@ -85,6 +88,7 @@ pub struct QueueStats {
 pub(super) struct Queue {
     threads: Arc<dyn Executor>,
     policy: Mutex<Policy<Waker>>,
+    flood: Mutex<Flood>,
     created: Instant,
     last_id: AtomicU64,
     abandoned: AtomicU64,
@@ -100,6 +104,7 @@ impl Queue {
     pub(super) fn new(threads: Arc<dyn Executor>) -> Arc<Self> {
         Arc::new(Self {
             policy: Mutex::new(Policy::new(threads.threads())),
+            flood: Mutex::new(Flood::new(threads.threads())),
             threads,
             created: Instant::now(),
             last_id: AtomicU64::new(0),
@@ -109,6 +114,21 @@ impl Queue {
 
     pub(super) fn now(&self) -> Duration {
         self.created.elapsed()
+    }
+
+    pub(super) fn is_flooded(&self) -> bool {
+        let now = self.now();
+        self.flood.lock().is_active(now)
+    }
+
+    /// Whether a new read may wait here. Counts it if not.
+    pub(super) fn admit(&self) -> bool {
+        let now = self.now();
+        if !self.is_flooded() || self.policy.lock().delay_to_begin(now) < MAX_FLOOD_DELAY {
+            return true;
+        }
+        self.flood.lock().record_unserved(now);
+        false
     }
 
     pub(super) fn stats(&self) -> QueueStats {
@@ -152,6 +172,7 @@ impl Queue {
         self.abandoned.fetch_add(1, Ordering::Relaxed);
         state.is_abandoned.store(true, Ordering::Relaxed);
         self.policy.lock().record_departure(self.now());
+        self.flood.lock().record_unserved(self.now());
         // Dropping the waker drops the job, or wakes it. That must happen outside the lock.
         let waker = self.policy.lock().withdraw(state.id);
         drop(waker);

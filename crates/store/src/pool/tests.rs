@@ -129,3 +129,41 @@ fn small_jobs_that_wait_leave_threads_for_the_server() {
     let (found, ()) = runtime.block_on(async { tokio::join!(tasks::try_join_all(reads), probe) });
     assert_eq!(found.unwrap(), [7; THREADS]);
 }
+
+/// One CPU that never runs a job.
+#[derive(Debug)]
+struct Stuck;
+
+impl Executor for Stuck {
+    fn submit(&self, _: Priority, _: Job) {}
+
+    fn submit_after(&self, _: Duration, _: Priority, _: Job) {}
+
+    fn run_one(&self) -> bool {
+        false
+    }
+
+    fn threads(&self) -> usize {
+        1
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_are_refused_only_while_many_clients_leave_and_others_wait() {
+    let pool = Pool::new(Arc::new(Stuck), ReadGate::new(usize::MAX));
+    let jobs =
+        Vec::from_iter((0..1_000).map(|_| pool.queue.submit(WorkKind::Read, Box::new(|| ()))));
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    pool.admit_read().expect("the clients are patient");
+    let leave = |range: std::ops::Range<usize>| {
+        for job in &jobs[range] {
+            pool.queue.abandon(job);
+        }
+    };
+    leave(0..100);
+    pool.admit_read().expect("few have left");
+    leave(100..500);
+    assert_eq!(pool.admit_read().unwrap_err().code, Code::Overloaded);
+    leave(500..1_000);
+    pool.admit_read().expect("the queue is empty");
+}

@@ -108,3 +108,21 @@ async fn a_range_that_starts_again_has_each_entry_once() {
     }
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_page_starts_only_twice_with_or_without_a_snapshot() {
+    let (server, _resp) = loaded_server().await;
+    let scans = || server.service.store().engine().stats().counters.scans;
+    for snapshot in [false, true] {
+        // Background tasks scan too.
+        let mut fewest = u64::MAX;
+        for _ in 0..10 {
+            let before = scans();
+            let path = format!("/v1/range?limit={KEYS}&snapshot={snapshot}");
+            assert_eq!(server.get(&path).await.json()["count"], KEYS);
+            fewest = fewest.min(scans() - before);
+        }
+        assert_eq!(fewest, 2, "snapshot={snapshot}");
+    }
+    server.stop().await;
+}
