@@ -21,8 +21,9 @@ const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 const INITIAL_WINDOW: usize = 65_535;
-/// What the server may send beyond the initial window. It is granted again when it has been used.
-const EXTRA_WINDOW: usize = 1 << 20;
+const SETTING_STREAM_WINDOW: &[u8] = &[0, 4];
+/// The largest reply. The connection's window is twice that, and so much is granted again when it has been used.
+const MAX_REPLY_BYTES: usize = 1 << 20;
 
 const INDEXED_HEADER: u8 = 0x80;
 const NEW_HEADER: u8 = 0x40;
@@ -80,8 +81,13 @@ impl Channel {
             received: 0,
             headers: Vec::new(),
         };
-        channel.queue(SETTINGS, 0, 0, &[]);
-        channel.queue(WINDOW_UPDATE, 0, 0, &big_endian(EXTRA_WINDOW));
+        channel.queue(
+            SETTINGS,
+            0,
+            0,
+            &[SETTING_STREAM_WINDOW, &big_endian(MAX_REPLY_BYTES)].concat(),
+        );
+        channel.queue(WINDOW_UPDATE, 0, 0, &big_endian(2 * MAX_REPLY_BYTES));
         channel.flush()?;
         channel.read_frame(0, &mut Vec::new())?;
         Ok(channel)
@@ -104,9 +110,9 @@ impl Channel {
         self.flush()?;
         while !self.read_frame(stream, &mut reply)? {}
         self.received += reply.len();
-        if self.received >= EXTRA_WINDOW {
-            self.received -= EXTRA_WINDOW;
-            self.queue(WINDOW_UPDATE, 0, 0, &big_endian(EXTRA_WINDOW));
+        if self.received >= MAX_REPLY_BYTES {
+            self.received -= MAX_REPLY_BYTES;
+            self.queue(WINDOW_UPDATE, 0, 0, &big_endian(MAX_REPLY_BYTES));
         }
         if reply.is_empty() {
             return Err(ErrorReply(format!("{path} failed")).into());

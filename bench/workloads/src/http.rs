@@ -13,20 +13,33 @@ pub(crate) struct Connection(BufReader<TcpStream>);
 
 impl Connection {
     pub(crate) fn open(address: &str) -> Result<Self> {
+        Self::open_with(address, Duration::from_secs(60))
+    }
+
+    /// The `timeout` is that of each read.
+    pub(crate) fn open_with(address: &str, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+        stream.set_read_timeout(Some(timeout))?;
         Ok(Self(BufReader::new(stream)))
     }
 
     /// Returns the body of the reply. Fails unless its status is a success.
-    pub(crate) fn send(&mut self, (method, target, body): &Request) -> Result<Vec<u8>> {
+    pub(crate) fn send(&mut self, request: &Request) -> Result<Vec<u8>> {
+        self.send_with(request, "")
+    }
+
+    /// Like [`Connection::send`], with more headers, each of which ends its line.
+    pub(crate) fn send_with(&mut self, request: &Request, headers: &str) -> Result<Vec<u8>> {
+        let (method, target, body) = request;
         let length = body.len();
         let request = format!(
-            "{method} {target} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
+            "{method} {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
         );
         self.0.get_mut().write_all(request.as_bytes())?;
-        let (mut status, mut line, mut length) = (String::new(), String::new(), 0);
+        let mut status = String::new();
+        let mut line = String::new();
+        let mut length = 0;
         if self.0.read_line(&mut status)? == 0 {
             return Err("the server closed the connection".into());
         }

@@ -5,11 +5,11 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::sleep;
+use std::thread::{Builder, sleep};
 use std::time::{Duration, Instant};
 
 use super::options::Options;
-use super::results::{CPU, Metric, P50, P99, RATE, Results};
+use super::results::{CPU, Metric, P50, P99, RATE, Results, SEND_DELAY};
 use super::session::{BATCH_KEYS, Session};
 use super::systems::System;
 use crate::client::scatter;
@@ -17,6 +17,10 @@ use crate::{ErrorReply, Result};
 
 /// With more error replies, the figures of a turn would mean little.
 const MAX_ERROR_PERCENT: u64 = 10;
+/// A turn goes on until it has so many requests, which leaves ten beyond its p99.
+const MIN_REQUESTS: u64 = 1_000;
+/// A schedule begins this much later, so that its first requests do not wait for the threads to wake up.
+const START_DELAY: Duration = Duration::from_millis(200);
 const LOAD_ATTEMPTS: u32 = 100;
 const LOAD_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) const LOAD_CLIENTS: u64 = 8;
@@ -35,11 +39,18 @@ pub(super) enum Pace {
 }
 
 impl Pace {
+    fn start(self) -> Instant {
+        match self {
+            Self::Schedule { .. } => Instant::now() + START_DELAY,
+            _ => Instant::now(),
+        }
+    }
+
     /// Waits for a request's time, and returns it. `None` at the end.
     fn wait(self, start: Instant, index: u64) -> Option<Instant> {
         let now = Instant::now();
         match self {
-            Self::For(time) => (now < start + time || index == 0).then_some(now),
+            Self::For(time) => (now < start + time || index < MIN_REQUESTS).then_some(now),
             Self::Count(count) => (index < count).then_some(now),
             Self::Schedule { per_second, time } => {
                 let due = start + Duration::from_secs_f64(index as f64 / per_second as f64);
@@ -53,10 +64,26 @@ impl Pace {
     }
 }
 
+/// The times of a successful request, from the start of its turn.
+pub(super) struct Timing {
+    pub(super) due: Duration,
+    sent: Duration,
+    pub(super) answered: Duration,
+}
+
+impl Timing {
+    pub(super) fn latency(&self) -> Duration {
+        self.answered - self.due
+    }
+
+    fn send_delay(&self) -> Duration {
+        self.sent.saturating_sub(self.due)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Sample {
-    /// Of the successful requests, sorted.
-    latencies: Vec<Duration>,
+    pub(super) timings: Vec<Timing>,
     errors: u64,
     last_error: Option<String>,
     elapsed: Duration,
@@ -65,20 +92,40 @@ pub(super) struct Sample {
 
 impl Sample {
     pub(super) fn count(&self) -> f64 {
-        self.latencies.len() as f64
+        self.timings.len() as f64
     }
 
     pub(super) fn per_second(&self) -> f64 {
         self.count() / self.elapsed.as_secs_f64()
     }
 
-    fn percentile(&self, percent: usize) -> f64 {
-        self.latencies[(self.latencies.len() * percent).div_ceil(100) - 1].as_secs_f64()
+    /// In seconds. Needs a successful request.
+    fn percentile(&self, percent: usize, time_of: fn(&Timing) -> Duration) -> f64 {
+        let mut times = Vec::from_iter(self.timings.iter().map(time_of));
+        times.sort_unstable();
+        times[(times.len() * percent).div_ceil(100) - 1].as_secs_f64()
+    }
+
+    /// Fails if too many requests got an error reply.
+    fn checked(self) -> Result<Self> {
+        if let Some(error) = &self.last_error {
+            let requests = self.errors + self.timings.len() as u64;
+            let message = format!("{} of {requests} requests failed: {error}", self.errors);
+            if 100 * self.errors > MAX_ERROR_PERCENT * requests {
+                return Err(message.into());
+            }
+            eprintln!("{message}");
+        }
+        Ok(self)
     }
 }
 
 /// Passes each request its index.
-fn drive<S: Send>(sessions: &mut [S], pace: Pace, request: Request<'_, S>) -> Result<Sample> {
+pub(super) fn drive<S: Send>(
+    sessions: &mut [S],
+    pace: Pace,
+    request: Request<'_, S>,
+) -> Result<Sample> {
     let start = OnceLock::new();
     let next = AtomicU64::new(0);
     let client = &|session: &mut S| {
@@ -90,8 +137,13 @@ fn drive<S: Send>(sessions: &mut [S], pace: Pace, request: Request<'_, S>) -> Re
                 own.elapsed = start.elapsed();
                 return Ok(own);
             };
+            let sent = start.elapsed();
             match request(session, index) {
-                Ok(()) => own.latencies.push(due.elapsed()),
+                Ok(()) => own.timings.push(Timing {
+                    due: due - start,
+                    sent,
+                    answered: start.elapsed(),
+                }),
                 Err(error) if error.is::<ErrorReply>() => {
                     own.errors += 1;
                     own.last_error = Some(error.to_string());
@@ -102,48 +154,41 @@ fn drive<S: Send>(sessions: &mut [S], pace: Pace, request: Request<'_, S>) -> Re
     };
     let mut all = Sample::default();
     std::thread::scope(|scope| -> Result {
-        let threads = Vec::from_iter(
-            sessions
-                .iter_mut()
-                .map(|session| scope.spawn(move || client(session))),
-        );
-        start.get_or_init(Instant::now);
+        let spawn = |session| Builder::new().spawn_scoped(scope, move || client(session));
+        let threads = Vec::from_iter(sessions.iter_mut().map(spawn));
+        // Even if a thread could not start, because the others wait for this.
+        start.get_or_init(|| pace.start());
         for thread in threads {
+            let thread = thread.map_err(|error| format!("cannot start a client: {error}"))?;
             let own = thread.join().map_err(|_| "a client panicked")??;
-            all.latencies.extend(own.latencies);
+            all.timings.extend(own.timings);
             all.errors += own.errors;
             all.last_error = own.last_error.or(all.last_error.take());
             all.elapsed = all.elapsed.max(own.elapsed);
         }
         Ok(())
     })?;
-    if let Some(error) = &all.last_error {
-        let requests = all.errors + all.latencies.len() as u64;
-        let message = format!("{} of {requests} requests failed: {error}", all.errors);
-        if 100 * all.errors > MAX_ERROR_PERCENT * requests {
-            return Err(message.into());
-        }
-        eprintln!("{message}");
-    }
-    all.latencies.sort_unstable();
     Ok(all)
 }
 
-fn connect(system: &System, clients: u64) -> Result<Vec<Session>> {
+pub(super) fn connect(system: &System, clients: u64) -> Result<Vec<Session>> {
     (0..clients).map(|_| system.connect()).collect()
+}
+
+/// Repeats a request while it gets an error reply. The last of many such replies ends the part.
+pub(super) fn retry(request: &mut dyn FnMut() -> Result) -> Result {
+    for _ in 1..LOAD_ATTEMPTS {
+        match request() {
+            Err(error) if error.is::<ErrorReply>() => sleep(LOAD_BACKOFF),
+            result => return result,
+        }
+    }
+    request().map_err(|error| error.to_string().into())
 }
 
 /// Sends the requests `0..count`, and repeats those that get an error reply.
 pub(super) fn load(system: &System, clients: u64, count: u64, request: Request<'_>) -> Result {
-    let persist = |session: &mut Session, index| {
-        for _ in 1..LOAD_ATTEMPTS {
-            match request(session, index) {
-                Err(error) if error.is::<ErrorReply>() => sleep(LOAD_BACKOFF),
-                result => return result,
-            }
-        }
-        request(session, index).map_err(|error| error.to_string().into())
-    };
+    let persist = |session: &mut Session, index| retry(&mut || request(session, index));
     drive(&mut connect(system, clients)?, Pace::Count(count), &persist)
         .map_err(|error| format!("loading {}: {error}", system.name))?;
     Ok(())
@@ -176,6 +221,7 @@ impl Workload<'_> {
         let mut sessions = connect(system, self.clients)?;
         let before = system.cpu_times()?;
         let mut sample = drive(&mut sessions, pace, &request)
+            .and_then(Sample::checked)
             .map_err(|error| format!("{}, {}: {error}", system.name, self.name))?;
         system.settle()?;
         sample.cpu = system.cpu_since(&before)?;
@@ -193,15 +239,16 @@ impl Workload<'_> {
         let operations = self.operations as f64;
         for (metric, value) in [
             (RATE, sample.per_second() * operations),
-            (P50, sample.percentile(50)),
-            (P99, sample.percentile(99)),
+            (P50, sample.percentile(50, Timing::latency)),
+            (P99, sample.percentile(99, Timing::latency)),
+            (SEND_DELAY, sample.percentile(99, Timing::send_delay)),
             (CPU, sample.cpu.as_secs_f64() / sample.count() / operations),
         ] {
             if self.metrics.contains(&metric) {
-                results.add(self.name, metric, system.name, value);
+                results.add(self.name, metric, &system.name, value);
             }
         }
-        results.add_errors(system.name, sample.errors);
+        results.add_errors(&system.name, sample.errors);
         Ok(sample)
     }
 
@@ -234,9 +281,10 @@ mod tests {
                 }
                 Ok(())
             })
+            .and_then(Sample::checked)
         };
         let sample = with_errors(5).unwrap();
-        assert_eq!((sample.latencies.len(), sample.errors), (95, 5));
+        assert_eq!((sample.timings.len(), sample.errors), (95, 5));
         assert!(with_errors(11).is_err());
         assert!(
             drive(

@@ -38,7 +38,7 @@ pub(super) fn commit() -> Result<String> {
     Ok(commit)
 }
 
-fn property(file: &str, name: &str) -> Option<String> {
+pub(super) fn property(file: &str, name: &str) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
     let (_, value) = text
         .lines()
@@ -89,11 +89,22 @@ pub(super) fn check_space(gigabytes: u64) -> Result {
     Ok(())
 }
 
+/// Fails unless this process may open so many files.
+pub(super) fn check_open_files(needed: u64) -> Result {
+    let limit = output(Command::new("sh").args(["-c", "ulimit -n"]))?;
+    if limit.parse().is_ok_and(|limit: u64| limit < needed) {
+        return Err(format!("only {limit} files may be open; run `ulimit -n {needed}`").into());
+    }
+    Ok(())
+}
+
 /// CPU time in ticks. Only user time is attributed, because kernel threads work for the servers too.
 pub(super) struct Usage {
     /// Includes idle time.
     all: u64,
     user: u64,
+    /// What the host of a virtual machine gave to others.
+    stolen: u64,
     /// Of this process, and of its descendants that have ended.
     own_user: u64,
 }
@@ -101,6 +112,7 @@ pub(super) struct Usage {
 impl Usage {
     pub(super) fn now() -> Result<Self> {
         const STATES: usize = 8;
+        const STEAL: usize = 7;
         const UTIME: usize = 11;
         const CUTIME: usize = 13;
         let numbers = |text: &str| -> Vec<u64> {
@@ -114,8 +126,13 @@ impl Usage {
         Ok(Self {
             all: machine[..STATES].iter().sum(),
             user: machine[0] + machine[1],
+            stolen: machine[STEAL],
             own_user: own[UTIME] + own[CUTIME],
         })
+    }
+
+    pub(super) fn percent_stolen_since(&self, earlier: &Self) -> u64 {
+        100 * (self.stolen - earlier.stolen) / (self.all - earlier.all).max(1)
     }
 
     pub(super) fn percent_of_others_since(&self, earlier: &Self) -> u64 {

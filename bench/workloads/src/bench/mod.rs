@@ -4,6 +4,8 @@
 //! interrupted costs only itself.
 
 mod clients;
+mod cpus;
+mod library;
 mod machine;
 mod options;
 mod parts;
@@ -23,8 +25,11 @@ use machine::Usage;
 use options::{HELP, Options, target};
 use parts::{Need, Part};
 use results::Results;
+use systems::ETCD;
 
-const SPACE_GB: u64 = 5;
+const SPACE_GB: u64 = 15;
+/// In overload, each waiting request has its own connection.
+const OPEN_FILES: u64 = 16_384;
 
 /// Returns whether all parts were measured.
 pub(crate) fn run(args: &[&str]) -> Result<bool> {
@@ -82,9 +87,16 @@ fn prepare(part: &Part) -> Result<BTreeMap<String, String>> {
                 let version = machine::version(rival.program.as_ref()).map_err(|error| {
                     format!("{error}; put it on PATH, or name only other parts")
                 })?;
+                if *rival == ETCD && ["3.3.", "3.4."].iter().any(|old| version.starts_with(old)) {
+                    return Err(format!(
+                        "etcd {version} reads slowly after batches; use 3.5 or later"
+                    )
+                    .into());
+                }
                 versions.insert(rival.name.to_owned(), version);
             }
             Need::Cgroup => drop(Cgroup::create(1 << 30, &std::env::temp_dir())?),
+            Need::OpenFiles => machine::check_open_files(OPEN_FILES)?,
             Need::Engines => parts::embedded::build()?,
         }
     }
@@ -106,9 +118,13 @@ fn measure(
     let usage = Usage::now()?;
     (part.run)(options, &mut results)?;
     results.run["seconds"] = began.elapsed().as_secs().into();
-    results.run["other_load_percent"] = Usage::now()?.percent_of_others_since(&usage).into();
+    let now = Usage::now()?;
+    results.run["other_load_percent"] = now.percent_of_others_since(&usage).into();
+    results.run["stolen_percent"] = now.percent_stolen_since(&usage).into();
+    print!("{}", report::tables::changes(&results));
+    results.remove_previous();
     results.save(root, part.name)?;
-    println!("{}", report::tables::comparison(&results));
+    println!("{}", report::tables::comparison(&results, &[]));
     println!(
         "== {}: {} s, {}",
         part.name,

@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 use super::machine;
 use super::parts::{PARTS, Part};
-use super::results::FULL_ROUNDS;
+use super::results::{FULL_ROUNDS, OWN, PREVIOUS};
+use super::session::Protocol;
+use super::systems::{Kind, Rival};
 use crate::Result;
 
 pub(super) const HELP: &str = "\
@@ -17,11 +19,14 @@ Usage: cargo xtask bench [PART...] [FLAG...]
 
 Measures these parts, or all, and stores the results in bench/results. From those it writes the
 tables and plots of docs/benchmarks.md, and the README's figures. --render only writes.
-The data is below TMPDIR, which needs 5 GB on a disk.
+The data is below TMPDIR, which needs 15 GB on a disk.
 
   Part         Measures                                  Needs
   api          put, get, batch and range on one server   etcd
-  load         latency against the offered load          etcd, redis-server, kvrocks
+  sustained    ten minutes of writes, for two sizes      kvrocks, root
+  load         latency of gets and puts at fixed rates   etcd, redis-server, kvrocks
+  overload     timely replies, up to 3x the capacity     etcd, taskset
+  ycsb         YCSB A to F, on data beyond memory        kvrocks, root
   outgrow      gets, as the data outgrows memory         kvrocks, root
   restart      restart after kill -9, memory and disk    etcd, redis-server, kvrocks
   cluster      three nodes, and failover                 etcd
@@ -36,15 +41,23 @@ The data is below TMPDIR, which needs 5 GB on a disk.
   --profile NAME   The Cargo profile of the server (default release)
   --binary FILE    Measure this server instead of building one. Needs --profile and --commit
   --commit HASH    The commit that FILE was built from
+  --previous FILE  Let this older server take turns too, except in embedded and demos. Prints how
+                   the two compare, and does not store its figures
 ";
 
-const TURN: Duration = Duration::from_millis(800);
-const QUICK_TURN: Duration = Duration::from_millis(100);
+const TURN: Duration = Duration::from_secs(2);
 const QUICK_DIVISOR: u64 = 50;
+
+/// A binary of the server, and its name in the results.
+pub(super) struct Build {
+    pub(super) name: &'static str,
+    pub(super) path: PathBuf,
+}
 
 pub(super) struct Options {
     pub(super) parts: Vec<&'static Part>,
-    pub(super) firn: PathBuf,
+    pub(super) firn: Build,
+    previous: Option<Build>,
     pub(super) rounds: u64,
     pub(super) is_quick: bool,
     is_prebuilt: bool,
@@ -58,6 +71,7 @@ impl Options {
         let mut rounds = if is_quick { 1 } else { FULL_ROUNDS };
         let mut parts = Vec::new();
         let mut binary = None;
+        let mut previous = None;
         let mut profile = None;
         let mut commit = None;
         let mut args = args.iter().copied();
@@ -67,6 +81,7 @@ impl Options {
                 "--quick" => {}
                 "--rounds" => rounds = value()?.parse().unwrap_or(0),
                 "--binary" => binary = Some(std::path::absolute(value()?)?),
+                "--previous" => previous = Some(std::path::absolute(value()?)?),
                 "--profile" => profile = Some(value()?),
                 "--commit" => commit = Some(value()?.to_owned()),
                 _ => {
@@ -91,7 +106,14 @@ impl Options {
         let dir = if profile == "dev" { "debug" } else { profile };
         Ok(Self {
             parts,
-            firn: binary.unwrap_or_else(|| target(dir).join("firn")),
+            firn: Build {
+                name: OWN,
+                path: binary.unwrap_or_else(|| target(dir).join("firn")),
+            },
+            previous: previous.map(|path| Build {
+                name: PREVIOUS,
+                path,
+            }),
             rounds,
             is_quick,
             is_prebuilt,
@@ -105,12 +127,28 @@ impl Options {
         if !self.is_prebuilt {
             cargo_build(&["--locked", "--profile", &self.profile])?;
         }
-        machine::version(&self.firn).map(drop)
+        self.builds()
+            .try_for_each(|build| machine::version(&build.path).map(drop))
+    }
+
+    pub(super) fn builds(&self) -> impl Iterator<Item = &Build> {
+        std::iter::once(&self.firn).chain(&self.previous)
+    }
+
+    /// The builds of FirnDB, and then these rivals.
+    pub(super) fn kinds(&self, protocol: Protocol, rivals: &[Rival]) -> Vec<Kind<'_>> {
+        let own = self.builds().map(|build| Kind::Firn(build, protocol));
+        own.chain(rivals.iter().copied().map(Kind::Rival)).collect()
     }
 
     /// How long one system runs one workload in one round.
     pub(super) fn turn(&self) -> Duration {
-        if self.is_quick { QUICK_TURN } else { TURN }
+        self.timed(TURN)
+    }
+
+    /// A time, which `--quick` reduces.
+    pub(super) fn timed(&self, full: Duration) -> Duration {
+        Duration::from_millis(self.sized(full.as_millis() as u64))
     }
 
     /// An amount of data, which `--quick` reduces.
@@ -124,7 +162,7 @@ impl Options {
 
     pub(super) fn describe(&self) -> Result<Value> {
         Ok(json!({
-            "version": machine::version(&self.firn)?,
+            "version": machine::version(&self.firn.path)?,
             "commit": self.commit,
             "profile": self.profile,
             "machine": machine::describe()?,

@@ -10,8 +10,11 @@ use serde_json::{Value, json};
 
 use crate::Result;
 
+/// The names of FirnDB's systems begin with this, and those of `--previous` with the next.
+pub(super) const OWN: &str = "FirnDB";
+pub(super) const PREVIOUS: &str = "previous";
 pub(super) const FULL_ROUNDS: u64 = 3;
-/// From this share of the machine on, other processes make a run a trial.
+/// From this share of the machine on, other processes or the host make a run a trial.
 const BUSY_PERCENT: u64 = 10;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -30,6 +33,12 @@ pub(super) struct Metric {
 }
 
 pub(super) const RATE: Metric = Metric::new("rate", Unit::PerSecond);
+pub(super) const LOWEST_RATE: Metric = Metric::new("worst five seconds", Unit::PerSecond);
+pub(super) const TIMELY_RATE: Metric = Metric::new("timely replies", Unit::PerSecond);
+/// Has a value for each second instead of each round.
+pub(super) const TIMELINE: Metric = Metric::new("rate in each second", Unit::PerSecond);
+/// How long after its time a scheduled request left the generator.
+pub(super) const SEND_DELAY: Metric = Metric::new("sent late, p99", Unit::Seconds);
 pub(super) const P50: Metric = Metric::new("p50", Unit::Seconds);
 pub(super) const P99: Metric = Metric::new("p99", Unit::Seconds);
 pub(super) const CPU: Metric = Metric::new("CPU", Unit::Seconds);
@@ -47,6 +56,10 @@ impl Metric {
     pub(super) fn named(name: &str) -> Result<Self> {
         let all = [
             RATE,
+            LOWEST_RATE,
+            TIMELY_RATE,
+            TIMELINE,
+            SEND_DELAY,
             P50,
             P99,
             CPU,
@@ -77,7 +90,7 @@ impl Figure {
     }
 
     pub(super) fn is_own(&self) -> bool {
-        self.system.starts_with("FirnDB")
+        self.system.starts_with(OWN)
     }
 }
 
@@ -134,6 +147,14 @@ impl Results {
         }
     }
 
+    pub(super) fn remove_previous(&mut self) {
+        self.figures
+            .retain(|figure| !figure.system.starts_with(PREVIOUS));
+        if let Some(Value::Object(errors)) = self.run.get_mut("error_replies") {
+            errors.retain(|system, _| !system.starts_with(PREVIOUS));
+        }
+    }
+
     fn position(&self, workload: &str, metric: Metric, system: &str) -> Option<usize> {
         let mut figures = self.figures.iter();
         figures.position(|it| it.workload == workload && it.metric == metric && it.system == system)
@@ -156,7 +177,8 @@ impl Results {
         if self.run["rounds"].as_u64() < Some(FULL_ROUNDS) {
             flaws.push("too few rounds");
         }
-        if self.run["other_load_percent"].as_u64() >= Some(BUSY_PERCENT) {
+        let is_high = |name| self.run[name].as_u64() >= Some(BUSY_PERCENT);
+        if is_high("other_load_percent") || is_high("stolen_percent") {
             flaws.push("a busy machine");
         }
         flaws
@@ -165,7 +187,7 @@ impl Results {
     pub(super) fn conditions(&self) -> String {
         let flaws = self.flaws();
         if flaws.is_empty() {
-            return format!("{} rounds", self.run["rounds"]);
+            return format!("up to {} rounds", self.run["rounds"]);
         }
         format!("**only a trial**, with {}", flaws.join(" and "))
     }

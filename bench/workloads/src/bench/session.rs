@@ -1,10 +1,10 @@
 //! Put, get, batch and range in each system's protocol. A value follows from its key's number, so reads are checked.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
+use super::library::Library;
 use crate::Result;
-use crate::client::{Client, encode, noise};
+use crate::client::{Client, encode, encode_words, noise};
 use crate::grpc::{Channel, field};
 use crate::http::Connection;
 
@@ -14,6 +14,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Protocol {
+    /// HTTP, as the client libraries use it.
+    Library,
     Http,
     Grpc,
     Etcd,
@@ -21,6 +23,7 @@ pub(super) enum Protocol {
 }
 
 pub(super) enum Session {
+    Library(Library),
     Http(Connection),
     Grpc(Channel),
     Etcd(Channel),
@@ -55,20 +58,27 @@ fn pair(tag: u8, first: &str, second: &str) -> Vec<u8> {
     [field(tag, first), field(tag + 1, second)].concat()
 }
 
+/// The JSON of a batch that puts these keys and values.
+fn batch_body(pairs: impl IntoIterator<Item = (String, String)>) -> String {
+    let put = |(key, value)| format!(r#"{{"op":"put","key":"{key}","value":"{value}"}}"#);
+    let ops = Vec::from_iter(pairs.into_iter().map(put));
+    format!(r#"{{"ops":[{}]}}"#, ops.join(","))
+}
+
 impl Session {
     pub(super) fn open(protocol: Protocol, address: &str) -> Result<Self> {
         Self::open_with(protocol, address, TIMEOUT)
     }
 
-    pub(super) fn open_with(
-        protocol: Protocol,
-        address: &str,
-        grpc_timeout: Duration,
-    ) -> Result<Self> {
+    /// The `timeout` is that of each read, except in the Redis protocol.
+    pub(super) fn open_with(protocol: Protocol, address: &str, timeout: Duration) -> Result<Self> {
         Ok(match protocol {
-            Protocol::Http => Self::Http(Connection::open(address)?),
-            Protocol::Grpc => Self::Grpc(Channel::open(address, grpc_timeout)?),
-            Protocol::Etcd => Self::Etcd(Channel::open(address, grpc_timeout)?),
+            Protocol::Library => {
+                Self::Library(Library::new(Connection::open_with(address, timeout)?))
+            }
+            Protocol::Http => Self::Http(Connection::open_with(address, timeout)?),
+            Protocol::Grpc => Self::Grpc(Channel::open(address, timeout)?),
+            Protocol::Etcd => Self::Etcd(Channel::open(address, timeout)?),
             Protocol::Resp => Self::Resp(Client::connect(address)?),
         })
     }
@@ -79,6 +89,27 @@ impl Session {
             return Err("commands need the Redis protocol".into());
         };
         client.exchange(&encode(commands)?, commands.len())
+    }
+
+    /// Sends one `MSET` of these keys.
+    pub(super) fn set_all(
+        &mut self,
+        numbers: impl IntoIterator<Item = u64>,
+        value_bytes: usize,
+    ) -> Result {
+        let Self::Resp(client) = self else {
+            return Err("MSET needs the Redis protocol".into());
+        };
+        let mut words = vec!["MSET".to_owned()];
+        for number in numbers {
+            words.extend([key(number), noise(number, value_bytes)]);
+        }
+        let mut request = Vec::new();
+        encode_words(
+            &mut request,
+            &Vec::from_iter(words.iter().map(String::as_str)),
+        )?;
+        client.exchange(&request, 1).map(drop)
     }
 
     /// A request that needs no data.
@@ -96,6 +127,7 @@ impl Session {
         let key = key(number);
         let value = value(number);
         match self {
+            Self::Library(library) => library.batch(batch_body([(key, value)]))?,
             Self::Http(http) => http.send(&("PUT", format!("/v1/keys/{key}"), value))?,
             Self::Grpc(grpc) => grpc.call("/firn.v1.KV/Put", &pair(2, &key, &value))?,
             Self::Etcd(grpc) => grpc.call("/etcdserverpb.KV/Put", &pair(1, &key, &value))?,
@@ -107,6 +139,7 @@ impl Session {
     pub(super) fn get(&mut self, number: u64) -> Result {
         let key = key(number);
         let reply = match self {
+            Self::Library(library) => library.get(&key)?,
             Self::Http(http) => http.send(&("GET", format!("/v1/keys/{key}"), String::new()))?,
             Self::Grpc(grpc) => grpc.call("/firn.v1.KV/Get", &field(2, key))?,
             Self::Etcd(grpc) => grpc.call("/etcdserverpb.KV/Range", &field(1, key))?,
@@ -118,15 +151,10 @@ impl Session {
     /// Atomically puts the `nth` batch of a scattered order of all `keys`.
     pub(super) fn batch(&mut self, nth: u64, keys: u64) -> Result {
         let numbers = (0..BATCH_KEYS).map(|at| shuffled(nth * BATCH_KEYS + at, keys));
-        let pairs = numbers.map(|number| (key(number), value(number)));
+        let pairs = numbers.clone().map(|number| (key(number), value(number)));
         match self {
-            Self::Http(http) => {
-                let ops = pairs.map(|(key, value)| {
-                    format!(r#"{{"op":"put","key":"{key}","value":"{value}"}}"#)
-                });
-                let body = format!(r#"{{"ops":[{}]}}"#, Vec::from_iter(ops).join(","));
-                http.send(&("POST", "/v1/batch".into(), body))?
-            }
+            Self::Library(library) => library.batch(batch_body(pairs))?,
+            Self::Http(http) => http.send(&("POST", "/v1/batch".into(), batch_body(pairs)))?,
             Self::Grpc(grpc) => {
                 let ops = pairs.map(|(key, value)| field(2, field(3, pair(1, &key, &value))));
                 grpc.call("/firn.v1.KV/Batch", &Vec::from_iter(ops).concat())?
@@ -135,13 +163,7 @@ impl Session {
                 let ops = pairs.map(|(key, value)| field(2, field(2, pair(1, &key, &value))));
                 grpc.call("/etcdserverpb.KV/Txn", &Vec::from_iter(ops).concat())?
             }
-            Self::Resp(_) => {
-                let mut command = "MSET".to_owned();
-                for (key, value) in pairs {
-                    write!(command, " {key} {value}")?;
-                }
-                self.commands(&[command])?
-            }
+            Self::Resp(_) => return self.set_all(numbers, VALUE_BYTES),
         };
         Ok(())
     }
@@ -151,8 +173,9 @@ impl Session {
         check(&reply, (first..first + count).map(value))
     }
 
-    fn read_range(&mut self, start: &str, end: &str) -> Result<Vec<u8>> {
+    pub(super) fn read_range(&mut self, start: &str, end: &str) -> Result<Vec<u8>> {
         match self {
+            Self::Library(library) => library.range(start, end),
             Self::Http(http) => http.send(&(
                 "GET",
                 format!("/v1/range?start={start}&end={end}"),

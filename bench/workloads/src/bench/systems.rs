@@ -6,9 +6,12 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use super::options::Build;
+use super::results::{OWN, PREVIOUS};
 use super::session::{Protocol, Session};
 use crate::Result;
 use crate::cgroup::Cgroup;
+use crate::http::Connection;
 use crate::server::{Server, ThreadTimes};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,7 +50,7 @@ pub(super) const SQLITE: Rival = Rival {
 
 #[derive(Clone, Copy)]
 pub(super) enum Kind<'a> {
-    Firn(&'a Path, Protocol),
+    Firn(&'a Build, Protocol),
     Rival(Rival),
 }
 
@@ -94,7 +97,7 @@ impl Settings<'_> {
     }
 
     /// Divides the memory as FirnDB does: half for the block cache, and an eighth for each write buffer. The blocks are
-    /// smaller than the default of 16 KiB, which suits reads of single keys.
+    /// smaller than the default of 16 KiB, which suits reads of single keys. Large values go to blob files.
     fn kvrocks_flags(&self) -> String {
         let workers = self.workers;
         let sync = if self.is_synced { "yes" } else { "no" };
@@ -103,7 +106,7 @@ impl Settings<'_> {
         format!(
             "--workers {workers} --rocksdb.write_options.sync {sync} --rocksdb.block_cache_size {cache_mib} \
              --rocksdb.write_buffer_size {buffer_mib} --rocksdb.max_write_buffer_number 2 \
-             --rocksdb.block_size 4096 --rocksdb.compression lz4 \
+             --rocksdb.block_size 4096 --rocksdb.compression lz4 --rocksdb.enable_blob_files yes \
              --rocksdb.wal_ttl_seconds 0 --rocksdb.wal_size_limit_mb 0 --rocksdb.rate_limiter_auto_tuned no"
         )
     }
@@ -111,7 +114,7 @@ impl Settings<'_> {
 
 /// A running server or cluster. Dropping it kills its processes with SIGKILL.
 pub(super) struct System {
-    pub(super) name: &'static str,
+    pub(super) name: String,
     pub(super) protocol: Protocol,
     /// Clients use the first.
     pub(super) nodes: Vec<Server>,
@@ -129,7 +132,7 @@ impl System {
     /// Starts one server, and waits until it answers a read.
     pub(super) fn start(kind: Kind<'_>, settings: Settings<'_>) -> Result<Self> {
         match kind {
-            Kind::Firn(binary, protocol) => {
+            Kind::Firn(build, protocol) => {
                 let durability = if settings.is_synced {
                     "sync"
                 } else {
@@ -137,8 +140,9 @@ impl System {
                 };
                 let memory = format!("{}MiB", settings.memory_mib);
                 let flags = ["--durability", durability, "--memory", &memory];
-                let server = Server::start_command(settings.command(binary), settings.dir, &flags)?;
-                Self::when_ready("FirnDB", protocol, vec![server])
+                let server =
+                    Server::start_command(settings.command(&build.path), settings.dir, &flags)?;
+                Self::when_ready(build.name, protocol, vec![server])
             }
             Kind::Rival(ETCD) => Self::start_etcd(1, settings.dir, &[]),
             Kind::Rival(rival) => {
@@ -190,13 +194,9 @@ impl System {
         Self::when_ready(ETCD.name, Protocol::Etcd, nodes)
     }
 
-    pub(super) fn when_ready(
-        name: &'static str,
-        protocol: Protocol,
-        nodes: Vec<Server>,
-    ) -> Result<Self> {
+    pub(super) fn when_ready(name: &str, protocol: Protocol, nodes: Vec<Server>) -> Result<Self> {
         let mut system = Self {
-            name,
+            name: name.to_owned(),
             protocol,
             nodes,
         };
@@ -224,6 +224,26 @@ impl System {
         let mut session = Session::open(self.protocol, address)?;
         session.ping()?;
         Ok(session)
+    }
+
+    pub(super) fn is_firn(&self) -> bool {
+        self.name.starts_with(OWN) || self.name.starts_with(PREVIOUS)
+    }
+
+    /// Writes the memtables to files, if the system has any, and waits for the end of background work.
+    pub(super) fn flush(&self) -> Result {
+        if self.is_firn() {
+            for node in &self.nodes {
+                Connection::open(&node.http)?.send(&(
+                    "POST",
+                    "/v1/admin/flush".into(),
+                    String::new(),
+                ))?;
+            }
+        } else if self.name == KVROCKS.name {
+            self.connect()?.commands(&["FLUSHMEMTABLE".into()])?;
+        }
+        self.settle()
     }
 
     pub(super) fn cpu_times(&self) -> Result<Vec<ThreadTimes>> {

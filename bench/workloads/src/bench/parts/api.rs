@@ -13,17 +13,19 @@ const RANGE_KEYS: u64 = 100;
 
 pub(super) fn run(options: &Options, results: &mut Results) -> Result {
     let start = |kind| System::start(kind, Settings::synced(CLIENTS));
-    let systems = [
-        System {
-            name: "FirnDB HTTP",
-            ..start(Kind::Firn(&options.firn, Protocol::Http))?
-        },
-        System {
-            name: "FirnDB gRPC",
-            ..start(Kind::Firn(&options.firn, Protocol::Grpc))?
-        },
-        start(Kind::Rival(ETCD))?,
-    ];
+    let mut systems = Vec::new();
+    for (label, protocol) in [
+        ("libraries", Protocol::Library),
+        ("HTTP", Protocol::Http),
+        ("gRPC", Protocol::Grpc),
+    ] {
+        for build in options.builds() {
+            let mut system = start(Kind::Firn(build, protocol))?;
+            system.name = format!("{} {label}", build.name);
+            systems.push(system);
+        }
+    }
+    systems.push(start(Kind::Rival(ETCD))?);
     compare(&systems, options, results)
 }
 
@@ -32,14 +34,15 @@ pub(super) fn compare(systems: &[System], options: &Options, results: &mut Resul
     let keys = options.sized(KEYS);
     for system in systems {
         load_keys(system, keys)?;
-        system.settle()?;
+        system.flush()?;
     }
+    // The reads come first, while all keys are in files.
     let requests: [(&str, u64, Request<'_>); 4] = [
-        ("put", 1, &|session, random| session.put(random % keys)),
         ("get", 1, &|session, random| session.get(random % keys)),
         ("range", RANGE_KEYS, &|session, random| {
             session.range(random % (keys - RANGE_KEYS), RANGE_KEYS)
         }),
+        ("put", 1, &|session, random| session.put(random % keys)),
         ("batch", BATCH_KEYS, &|session, random| {
             session.batch(random, keys)
         }),

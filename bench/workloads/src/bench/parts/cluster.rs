@@ -7,10 +7,10 @@ use serde_json::Value;
 
 use super::api;
 use crate::Result;
-use crate::bench::options::Options;
+use crate::bench::options::{Build, Options};
 use crate::bench::results::{Results, TIME};
 use crate::bench::session::{Protocol, Session};
-use crate::bench::systems::System;
+use crate::bench::systems::{ETCD, System};
 use crate::http::Connection;
 use crate::shards::store::Cluster;
 
@@ -24,11 +24,11 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(50);
 const BACKOFF: Duration = Duration::from_millis(5);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn start_firn(options: &Options) -> Result<System> {
-    let mut cluster = Cluster::start(&options.firn, &["--memory", "512MiB"])?;
+fn start_firn(build: &Build) -> Result<System> {
+    let mut cluster = Cluster::start(&build.path, &["--memory", "512MiB"])?;
     let leader = cluster.leader()?.pid();
     cluster.nodes.sort_by_key(|node| node.pid() != leader);
-    System::when_ready("FirnDB", Protocol::Grpc, cluster.nodes)
+    System::when_ready(build.name, Protocol::Grpc, cluster.nodes)
 }
 
 fn start_etcd(flags: &[&str]) -> Result<System> {
@@ -41,7 +41,7 @@ fn start_etcd(flags: &[&str]) -> Result<System> {
             return Ok(etcd);
         }
         etcd.nodes.rotate_left(1);
-        etcd = System::when_ready(etcd.name, etcd.protocol, etcd.nodes)?;
+        etcd = System::when_ready(ETCD.name, etcd.protocol, etcd.nodes)?;
     }
     Err("etcd has no leader".into())
 }
@@ -66,16 +66,24 @@ fn fail_over(mut system: System, results: &mut Results) -> Result {
     results.add(
         "failover",
         TIME,
-        system.name,
+        &system.name,
         killed.elapsed().as_secs_f64(),
     );
     system.connect()?.range(0, WRITES_BEFORE_KILL + 1)
 }
 
 pub(super) fn run(options: &Options, results: &mut Results) -> Result {
-    api::compare(&[start_firn(options)?, start_etcd(&[])?], options, results)?;
+    let mut systems = options
+        .builds()
+        .map(start_firn)
+        .collect::<Result<Vec<_>>>()?;
+    systems.push(start_etcd(&[])?);
+    api::compare(&systems, options, results)?;
+    drop(systems);
     for _ in 0..options.rounds * KILLS_PER_ROUND {
-        fail_over(start_firn(options)?, results)?;
+        for build in options.builds() {
+            fail_over(start_firn(build)?, results)?;
+        }
         fail_over(start_etcd(&ETCD_TIMERS)?, results)?;
     }
     Ok(())

@@ -10,9 +10,9 @@ use crate::bench::options::Options;
 use crate::bench::report::numbers::abbreviated;
 use crate::bench::results::{P50, P99, RATE, Results, TIME};
 
-/// The `memory` of the server in `firn demo memory`.
+/// The `memory` of the server in `firn demo memory` and `throughput`.
 const MEMORY_MIB: f64 = 32.0;
-const LOAD_PERCENT: u64 = 75;
+const FLOOD_PERCENT: u64 = 200;
 
 fn number(row: &Value, name: &str) -> Result<f64> {
     Ok(row[name]
@@ -38,7 +38,7 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
         "load",
         "failover",
     ] {
-        let mut command = Command::new(&options.firn);
+        let mut command = Command::new(&options.firn.path);
         command.args(["demo", demo, "--quiet", "--format=json"]);
         if options.is_quick {
             let time = if demo == "failover" { "4s" } else { "1s" };
@@ -52,18 +52,24 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
         match demo {
             "latency" => {
                 let put = last_row(&report, |row| row["request"] == "put");
-                add("median put of one client", P50, seconds(put, "p50_ms")?);
+                add(
+                    "median put of 100 bytes, by one client",
+                    P50,
+                    seconds(put, "p50_ms")?,
+                );
             }
             "throughput" => {
+                let times = number(last, "data_mib")? / MEMORY_MIB;
+                let batch = number(last, "keys_per_batch")?;
+                let time = number(last, "seconds")?;
                 let name = format!(
-                    "100-byte values in batches of {}",
-                    number(last, "keys_per_batch")?
+                    "100-byte overwrites in batches of {batch}, for {time} s at {times:.0} times the memory"
                 );
                 add(&name, RATE, number(last, "keys_per_second")?);
             }
             "memory" => {
                 let times = number(last, "data_mib")? / MEMORY_MIB;
-                let name = format!("median cold get, at {times:.0} times the memory");
+                let name = format!("median cold get of 1 KiB, at {times:.0} times the memory");
                 add(&name, P50, seconds(last, "cold_p50_ms")?);
             }
             "crash" => {
@@ -72,13 +78,12 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
                 add(&name, TIME, seconds(last, "restart_ms")?);
             }
             "load" => {
-                let row = last_row(&report, |row| row["load_percent"] == LOAD_PERCENT);
-                let rate = abbreviated(number(row, "offered_per_second")?);
-                let name = format!("p99 at {rate} gets and puts a second");
-                add(&name, P99, seconds(row, "p99_ms")?);
+                let row = last_row(&report, |row| row["load_percent"] == FLOOD_PERCENT);
+                let name = "p99 of a light client's gets and puts, beside a flood of large requests on 64 connections";
+                add(name, P99, seconds(row, "light_p99_ms")?);
             }
             _ => add(
-                "pause after `kill -9` of the leader",
+                "pause of writes after `kill -9` of the leader of three",
                 TIME,
                 seconds(&report, "gap_ms")?,
             ),

@@ -8,21 +8,19 @@ use crate::cgroup::Cgroup;
 use crate::server::evict;
 
 const MEMORY_MIB: u64 = 64;
-const CGROUP_MIB: u64 = 192;
+pub(super) const CGROUP_MIB: u64 = 192;
 
 /// The data of one server. It must outlive the server.
 pub(super) struct Store<'a> {
     kind: Kind<'a>,
-    dir: tempfile::TempDir,
+    pub(super) dir: tempfile::TempDir,
     pub(super) cgroup: Cgroup,
 }
 
 impl<'a> Store<'a> {
-    pub(super) fn both(options: &'a Options) -> Result<[Self; 2]> {
-        Ok([
-            Self::new(Kind::Firn(&options.firn, Protocol::Resp))?,
-            Self::new(Kind::Rival(KVROCKS))?,
-        ])
+    pub(super) fn all(options: &'a Options) -> Result<Vec<Self>> {
+        let kinds = options.kinds(Protocol::Resp, &[KVROCKS]);
+        kinds.into_iter().map(Self::new).collect()
     }
 
     fn new(kind: Kind<'a>) -> Result<Self> {
@@ -43,15 +41,19 @@ impl<'a> Store<'a> {
         };
         let system = System::start(self.kind, free)?;
         load(&system)?;
-        system.settle()?;
+        system.flush()?;
         system.stop()?;
         evict(self.dir.path())?;
+        self.start(clients)
+    }
+
+    /// Starts the server in its cgroup.
+    pub(super) fn start(&self, clients: u64) -> Result<System> {
         let limited = Settings {
-            is_synced: true,
             memory_mib: MEMORY_MIB,
-            workers: clients,
+            dir: Some(self.dir.path()),
             cgroup: Some(&self.cgroup),
-            ..free
+            ..Settings::synced(clients)
         };
         let system = System::start(self.kind, limited)?;
         system.settle()?;

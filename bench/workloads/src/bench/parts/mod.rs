@@ -7,19 +7,24 @@ pub(super) mod embedded;
 mod limited;
 mod load;
 mod outgrow;
+mod overload;
 mod redis;
 mod restart;
 mod search;
+mod sustained;
+mod ycsb;
+mod zipf;
 
 use super::options::Options;
 use super::results::Results;
 use super::systems::{ETCD, KVROCKS, REDIS, Rival, SQLITE, VALKEY};
 use crate::Result;
-use Need::{Cgroup, Engines, Program};
+use Need::{Cgroup, Engines, OpenFiles, Program};
 
 pub(super) enum Need {
     Program(Rival),
     Cgroup,
+    OpenFiles,
     Engines,
 }
 
@@ -31,7 +36,7 @@ pub(super) struct Part {
     pub(super) run: fn(&Options, &mut Results) -> Result,
 }
 
-pub(super) static PARTS: [Part; 10] = [
+pub(super) static PARTS: [Part; 13] = [
     Part {
         name: "api",
         heading: "One server",
@@ -39,10 +44,28 @@ pub(super) static PARTS: [Part; 10] = [
         run: api::run,
     },
     Part {
+        name: "sustained",
+        heading: "Ten minutes of writes",
+        needs: &[Program(KVROCKS), Cgroup],
+        run: sustained::run,
+    },
+    Part {
         name: "load",
         heading: "Under load",
         needs: &[Program(REDIS), Program(KVROCKS), Program(ETCD)],
         run: load::run,
+    },
+    Part {
+        name: "overload",
+        heading: "Overload",
+        needs: &[Program(ETCD), OpenFiles],
+        run: overload::run,
+    },
+    Part {
+        name: "ycsb",
+        heading: "YCSB",
+        needs: &[Program(KVROCKS), Cgroup],
+        run: ycsb::run,
     },
     Part {
         name: "outgrow",

@@ -17,7 +17,7 @@ const LOAD_PIPELINE: u64 = 64;
 const WARMING_READS: u64 = 64_000;
 
 pub(super) fn run(options: &Options, results: &mut Results) -> Result {
-    let stores = Store::both(options)?;
+    let stores = Store::all(options)?;
     let mut loaded = 0;
     for mebibytes in DATA_MIB {
         let pipelines = options.sized(mebibytes << 20) / VALUE_BYTES as u64 / LOAD_PIPELINE;
@@ -56,7 +56,7 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
                 results.add(
                     gets.name,
                     DISK_READS,
-                    system.name,
+                    &system.name,
                     reads as f64 / sample.count(),
                 );
             }

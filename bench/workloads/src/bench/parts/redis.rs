@@ -6,7 +6,7 @@ use crate::bench::clients::{LOAD_CLIENTS, Pace, Workload, load};
 use crate::bench::options::Options;
 use crate::bench::results::{CPU, RATE, Results};
 use crate::bench::session::{Protocol, Session, VALUE_BYTES, check, shuffled, value};
-use crate::bench::systems::{KVROCKS, Kind, REDIS, Settings, System, VALKEY};
+use crate::bench::systems::{KVROCKS, REDIS, Settings, System, VALKEY};
 use crate::client::scatter;
 
 const CLIENTS: u64 = 50;
@@ -123,15 +123,13 @@ impl<'a> Data<'a> {
     /// Kvrocks is the last.
     fn start_all(&self, settings: Settings<'_>) -> Result<Vec<System>> {
         let mut systems = Vec::new();
-        for kind in [
-            Kind::Firn(&self.options.firn, Protocol::Resp),
-            Kind::Rival(REDIS),
-            Kind::Rival(VALKEY),
-            Kind::Rival(KVROCKS),
-        ] {
+        for kind in self
+            .options
+            .kinds(Protocol::Resp, &[REDIS, VALKEY, KVROCKS])
+        {
             let system = System::start(kind, settings)?;
             self.load(&system)?;
-            system.settle()?;
+            system.flush()?;
             systems.push(system);
         }
         Ok(systems)
@@ -188,7 +186,7 @@ pub(super) fn in_memory(options: &Options, results: &mut Results) -> Result {
     systems.pop();
     for system in &systems {
         data.load_ranking(system)?;
-        system.settle()?;
+        system.flush()?;
     }
     data.compare(&systems, Command::Zrank, PIPELINE, "", results)?;
     drop(systems);
@@ -201,7 +199,7 @@ pub(super) fn in_memory(options: &Options, results: &mut Results) -> Result {
 
 pub(super) fn beyond_memory(options: &Options, results: &mut Results) -> Result {
     let data = Data::new(options, BEYOND_MEMORY_BYTES);
-    let stores = Store::both(options)?;
+    let stores = Store::all(options)?;
     let mut systems = Vec::new();
     for store in &stores {
         systems.push(store.load_and_start(CLIENTS, &|system| data.load(system))?);

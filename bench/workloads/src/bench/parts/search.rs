@@ -6,12 +6,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::Result;
-use crate::bench::options::Options;
+use crate::bench::options::{Build, Options};
 use crate::bench::results::{CPU, DISK_SPACE, Results};
 use crate::bench::session::{Protocol, key};
 use crate::bench::systems::{Kind, SQLITE, Settings, System};
 use crate::client::{Client, encode, encode_words, scatter};
-use crate::http::Connection;
 use crate::server::ThreadTimes;
 
 const DOCUMENTS: u64 = 30_000;
@@ -155,11 +154,13 @@ fn cost(pid: u32, time: Duration, call: &mut dyn FnMut() -> Result) -> Result<f6
     Ok((ThreadTimes::of(pid)?.since(&before) / calls).as_secs_f64())
 }
 
-fn firn_turn(documents: &[Document], options: &Options, results: &mut Results) -> Result {
-    let firn = System::start(
-        Kind::Firn(&options.firn, Protocol::Resp),
-        Settings::buffered(),
-    )?;
+fn firn_turn(
+    build: &Build,
+    documents: &[Document],
+    options: &Options,
+    results: &mut Results,
+) -> Result {
+    let firn = System::start(Kind::Firn(build, Protocol::Resp), Settings::buffered())?;
     let server = &firn.nodes[0];
     let mut client = Client::connect(&server.resp)?;
     client.pipeline(&[CREATE_INDEX.into()])?;
@@ -181,8 +182,7 @@ fn firn_turn(documents: &[Document], options: &Options, results: &mut Results) -
     sleep(INDEXING_DELAY);
     firn.settle()?;
     // `FT.INFO` counts only files.
-    Connection::open(&server.http)?.send(&("POST", "/v1/admin/flush".into(), String::new()))?;
-    firn.settle()?;
+    firn.flush()?;
     let inserting = firn.cpu_since(&before)?;
     for search in searches(documents.len() as u64)? {
         let head = format!("*{}\r\n:{}\r\n", 1 + 2 * HITS, search.total);
@@ -195,7 +195,7 @@ fn firn_turn(documents: &[Document], options: &Options, results: &mut Results) -
             }
             Ok(())
         })?;
-        results.add(search.name, CPU, firn.name, cpu);
+        results.add(search.name, CPU, &firn.name, cpu);
     }
     let info = String::from_utf8(client.exchange(&encode(&["FT.INFO posts".into()])?, 1)?)?;
     let mut lines = info
@@ -206,11 +206,11 @@ fn firn_turn(documents: &[Document], options: &Options, results: &mut Results) -
         return Err("FirnDB has not written its index".into());
     }
     let count = documents.len() as f64;
-    results.add(INSERT, CPU, firn.name, inserting.as_secs_f64() / count);
+    results.add(INSERT, CPU, &firn.name, inserting.as_secs_f64() / count);
     results.add(
         INDEX,
         DISK_SPACE,
-        firn.name,
+        &firn.name,
         mebibytes * f64::from(1 << 20) / count,
     );
     Ok(())
@@ -302,7 +302,9 @@ fn sqlite_turn(documents: &[Document], options: &Options, results: &mut Results)
 pub(super) fn run(options: &Options, results: &mut Results) -> Result {
     let documents = Vec::from_iter((0..options.sized(DOCUMENTS)).map(document));
     for _ in 0..options.rounds {
-        firn_turn(&documents, options, results)?;
+        for build in options.builds() {
+            firn_turn(build, &documents, options, results)?;
+        }
         sqlite_turn(&documents, options, results)?;
     }
     Ok(())

@@ -3,6 +3,7 @@
 //! In the page, the text between `<!--bench:NAME-->` and `<!--end-->` is generated. In the README, so are the two cells
 //! before each `firn demo` of its table. The README has no room to say that a run was a trial, so it takes none.
 
+mod axis;
 pub(super) mod numbers;
 mod plot;
 pub(super) mod tables;
@@ -10,25 +11,35 @@ pub(super) mod tables;
 use std::path::Path;
 
 use super::parts::PARTS;
-use super::results::{self, CPU, P50, P99, Results, read_file, write_file};
+use super::results::{self, CPU, Metric, P50, P99, Results, TIMELY_RATE, read_file, write_file};
 use crate::Result;
-use plot::Plot;
+use axis::Scale;
+use plot::{Panels, Plot};
 
 pub(super) const PAGE: &str = "docs/benchmarks.md";
 const README: &str = "README.md";
 
-const PLOTS: [Plot; 2] = [
+const PLOTS: [Plot; 3] = [
     Plot {
-        part: "load",
-        title: "Latency against the offered load",
-        x_label: "Offered gets and durable puts, in thousands per second",
-        panels: &[P50, P99],
+        part: "sustained",
+        title: "Durable writes in every second",
+        x_label: "Seconds",
+        scale: Scale::Linear,
+        panels: Panels::Timelines,
+    },
+    Plot {
+        part: "overload",
+        title: "Ranges of 1,000 keys that are answered within 0.5 s",
+        x_label: "Offered load, in percent of each system's own capacity",
+        scale: Scale::Linear,
+        panels: Panels::Metrics(&[TIMELY_RATE]),
     },
     Plot {
         part: "outgrow",
         title: "The cost of a get as the data outgrows memory",
         x_label: "MiB of data, in a cgroup of 192 MiB",
-        panels: &[P50, P99, CPU],
+        scale: Scale::Logarithmic,
+        panels: Panels::Metrics(&[P50, P99, CPU]),
     },
 ];
 
@@ -64,19 +75,33 @@ fn documents(root: &Path) -> Result<Vec<(String, String)>> {
     let mut page = read_file(&root.join(PAGE))?;
     let mut all = Vec::new();
     for part in &PARTS {
+        if !root.join(results::path(part.name)).exists() {
+            let hint = format!(
+                "No run is stored. `cargo xtask bench {}` measures it.\n",
+                part.name
+            );
+            fill_block(&mut page, part.name, &hint)?;
+            continue;
+        }
         let results = Results::load(root, part.name)?;
-        fill_block(&mut page, part.name, &tables::comparison(&results))?;
+        let mut image = String::new();
+        let mut plotted: &[Metric] = &[];
         if let Some(plot) = PLOTS.iter().find(|plot| plot.part == part.name) {
-            documents.push((
-                format!("docs/plots/{}.svg", part.name),
-                plot.draw(&results)?,
-            ));
+            if let Panels::Metrics(metrics) = plot.panels {
+                plotted = metrics;
+            }
+            let path = format!("plots/{}.svg", part.name);
+            image = format!("![{}]({path})\n\n", plot.title);
+            documents.push((format!("docs/{path}"), plot.draw(&results)?));
         }
         if part.name == "demos" {
             let readme = fill_readme(read_file(&root.join(README))?, &results)?;
             if results.flaws().is_empty() {
                 documents.push((README.to_owned(), readme));
             }
+        } else {
+            let table = tables::comparison(&results, plotted);
+            fill_block(&mut page, part.name, &(image + &table))?;
         }
         all.push((part, results));
     }
@@ -95,6 +120,7 @@ pub(super) fn write(root: &Path) -> Result {
 /// Copies what the documents are made from.
 pub(super) fn copy(root: &Path, to: &Path) -> Result {
     let stored = PARTS.iter().map(|part| results::path(part.name));
+    let stored = stored.filter(|path| root.join(path).exists());
     for path in stored.chain([PAGE.into(), README.into()]) {
         write_file(&to.join(&path), &read_file(&root.join(&path))?)?;
     }

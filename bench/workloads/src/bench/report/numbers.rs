@@ -5,7 +5,7 @@ use crate::bench::results::Unit;
 /// Two significant digits, or all before the point.
 pub(super) fn rounded(value: f64) -> String {
     let decimals = match value {
-        9.95.. => 0,
+        0.0 | 9.95.. => 0,
         0.995.. => 1,
         _ => 2,
     };

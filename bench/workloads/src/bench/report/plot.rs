@@ -1,10 +1,11 @@
-//! Line plots in SVG, with logarithmic axes. A plot has its own background, so that it suits light and dark pages.
+//! Line plots in SVG. A plot has its own background, so that it suits light and dark pages.
 
 use std::fmt::Write as _;
 
+use super::axis::{Axis, Scale};
 use super::numbers::quantity;
 use crate::Result;
-use crate::bench::results::{Figure, Metric, Results, distinct};
+use crate::bench::results::{Figure, Metric, Results, TIMELINE, Unit, distinct};
 
 const WIDTH: f64 = 860.0;
 const HEIGHT: f64 = 380.0;
@@ -14,54 +15,88 @@ const LEFT_MARGIN: f64 = 66.0;
 const RIGHT_MARGIN: f64 = 24.0;
 const TITLE_LINE: f64 = 28.0;
 const LEGEND_ENTRY_WIDTH: f64 = 104.0;
+/// A line with more points is thin and solid, and has no dots.
+const MAX_DOTS: usize = 20;
+
+pub(super) enum Panels {
+    /// One for each of these metrics, against the number with which each workload begins.
+    Metrics(&'static [Metric]),
+    /// One for each workload, against the time.
+    Timelines,
+}
+
+struct Point<'a> {
+    system: &'a str,
+    x: f64,
+    y: f64,
+    /// The values whose median is `y`, if there are several.
+    rounds: &'a [f64],
+}
+
+struct Panel<'a> {
+    title: &'a str,
+    unit: Unit,
+    points: Vec<Point<'a>>,
+}
+
+impl<'a> Panel<'a> {
+    fn of_metric(results: &'a Results, metric: Metric) -> Self {
+        let mut points = Vec::new();
+        for figure in results.figures.iter().filter(|it| it.metric == metric) {
+            points.push(Point {
+                system: &figure.system,
+                x: x_of(figure),
+                y: figure.median(),
+                rounds: &figure.rounds,
+            });
+        }
+        Self {
+            title: metric.name,
+            unit: metric.unit,
+            points,
+        }
+    }
+
+    fn of_timelines(results: &'a Results, workload: &'a str) -> Self {
+        let mut points = Vec::new();
+        let timelines = results.figures.iter().filter(|it| it.metric == TIMELINE);
+        for figure in timelines.filter(|it| it.workload == workload) {
+            for (second, rate) in (1..).zip(&figure.rounds) {
+                points.push(Point {
+                    system: &figure.system,
+                    x: f64::from(second),
+                    y: *rate,
+                    rounds: &[],
+                });
+            }
+        }
+        Self {
+            title: workload,
+            unit: TIMELINE.unit,
+            points,
+        }
+    }
+}
 
 pub(super) struct Plot {
     pub(super) part: &'static str,
     pub(super) title: &'static str,
-    /// Names the number with which each workload begins.
     pub(super) x_label: &'static str,
-    pub(super) panels: &'static [Metric],
+    pub(super) scale: Scale,
+    pub(super) panels: Panels,
 }
 
-/// Lines differ in their dashes too, for readers who cannot tell the colours apart.
+/// A plot has one rival. Its line differs in lightness and dashes too, for readers who cannot tell the colours apart.
 fn style(system: &str) -> (&'static str, &'static str) {
     match system {
         "FirnDB" => ("#0060b0", "none"),
-        "Redis" => ("#d55e00", "8 4"),
-        "Kvrocks" => ("#00875f", "2 3"),
-        _ => ("#a0509a", "9 3 2 3"),
+        _ => ("#e08000", "8 4"),
     }
 }
 
 fn x_of(figure: &Figure) -> f64 {
     let digits = figure.workload.split(|c: char| !c.is_ascii_digit()).next();
     digits.and_then(|digits| digits.parse().ok()).unwrap_or(1.0)
-}
-
-/// Round values that enclose all of `values`, in rising order.
-fn ticks(values: &[f64]) -> Vec<f64> {
-    let lowest = values.iter().copied().fold(f64::INFINITY, f64::min);
-    let highest = values.iter().copied().fold(0.0, f64::max);
-    let steps: &[f64] = if highest / lowest > 300.0 {
-        &[1.0]
-    } else {
-        &[1.0, 2.0, 5.0]
-    };
-    let all = Vec::from_iter(
-        (-9..9).flat_map(|power| steps.iter().map(move |step| step * 10f64.powi(power))),
-    );
-    let first = all.iter().rposition(|tick| *tick < lowest).unwrap_or(0);
-    let last = all
-        .iter()
-        .position(|tick| *tick > highest)
-        .unwrap_or(all.len() - 1);
-    all[first..=last].to_vec()
-}
-
-/// Where a value lies between the first tick and the last, from 0 to 1.
-fn share(value: f64, ticks: &[f64]) -> f64 {
-    let span = (ticks[ticks.len() - 1] / ticks[0]).ln();
-    (value / ticks[0]).ln() / span.max(f64::EPSILON)
 }
 
 struct Canvas(String);
@@ -84,6 +119,12 @@ impl Canvas {
 
     fn series(&mut self, system: &str, points: &[[f64; 2]]) -> Result {
         let (colour, dashes) = style(system);
+        if points.len() > MAX_DOTS {
+            return self.line(
+                points,
+                &format!("stroke='{colour}' stroke-width='0.9' stroke-linejoin='round'"),
+            );
+        }
         self.line(
             points,
             &format!("stroke='{colour}' stroke-width='2.2' stroke-dasharray='{dashes}'"),
@@ -97,18 +138,20 @@ impl Canvas {
         Ok(())
     }
 
-    fn panel(&mut self, results: &Results, metric: Metric, left: f64, right: f64) -> Result {
+    fn panel(&mut self, panel: &Panel<'_>, scale: Scale, left: f64, right: f64) -> Result {
         const GRID: &str = "stroke='#dde1e6'";
-        let figures = results
-            .figures
-            .iter()
-            .filter(|figure| figure.metric == metric);
-        let x_ticks = distinct(figures.clone().map(x_of));
-        let y_ticks = ticks(&Vec::from_iter(figures.clone().map(Figure::median)));
-        let x = |value| left + (right - left) * share(value, &x_ticks);
-        let y = |value| BOTTOM - (BOTTOM - TOP) * share(value, &y_ticks);
-        self.text(left, TOP - 14.0, "font-weight='bold'", metric.name)?;
-        for &tick in &x_ticks {
+        let xs = distinct(panel.points.iter().map(|point| point.x));
+        let x_axis = match scale {
+            Scale::Linear => Axis::around(scale, &xs),
+            Scale::Logarithmic => Axis { scale, ticks: xs },
+        };
+        let mut ys = Vec::from_iter(panel.points.iter().map(|point| point.y));
+        ys.extend(panel.points.iter().flat_map(|point| point.rounds));
+        let y_axis = Axis::around(scale, &ys);
+        let x = |value| left + (right - left) * x_axis.share(value);
+        let y = |value| BOTTOM - (BOTTOM - TOP) * y_axis.share(value);
+        self.text(left, TOP - 14.0, "font-weight='bold'", panel.title)?;
+        for &tick in &x_axis.ticks {
             self.line(&[[x(tick), TOP], [x(tick), BOTTOM]], GRID)?;
             self.text(
                 x(tick),
@@ -117,16 +160,25 @@ impl Canvas {
                 &tick.to_string(),
             )?;
         }
-        for &tick in &y_ticks {
+        for &tick in &y_axis.ticks {
             self.line(&[[left, y(tick)], [right, y(tick)]], GRID)?;
-            let label = quantity(tick, metric.unit).replace(".0 ", " ");
+            let label = quantity(tick, panel.unit).replace(".0 ", " ");
             self.text(left - 8.0, y(tick) + 4.0, "text-anchor='end'", &label)?;
         }
-        for system in results.systems().into_iter().rev() {
-            let own = figures.clone().filter(|figure| figure.system == system);
+        for point in panel.points.iter().filter(|point| point.rounds.len() > 1) {
+            let (colour, _) = style(point.system);
+            let bar = point.rounds.iter().map(|value| [x(point.x), y(*value)]);
+            self.line(
+                &Vec::from_iter(bar),
+                &format!("stroke='{colour}' stroke-width='4' opacity='0.35'"),
+            )?;
+        }
+        let systems = distinct(panel.points.iter().map(|point| point.system));
+        for system in systems.into_iter().rev() {
+            let own = panel.points.iter().filter(|point| point.system == system);
             self.series(
                 system,
-                &Vec::from_iter(own.map(|figure| [x(x_of(figure)), y(figure.median())])),
+                &Vec::from_iter(own.map(|point| [x(point.x), y(point.y)])),
             )?;
         }
         Ok(())
@@ -134,6 +186,24 @@ impl Canvas {
 }
 
 impl Plot {
+    fn panels<'a>(&self, results: &'a Results) -> Vec<Panel<'a>> {
+        match self.panels {
+            Panels::Metrics(metrics) => Vec::from_iter(
+                metrics
+                    .iter()
+                    .map(|metric| Panel::of_metric(results, *metric)),
+            ),
+            Panels::Timelines => {
+                let workloads = distinct(results.figures.iter().map(|figure| &figure.workload));
+                Vec::from_iter(
+                    workloads
+                        .into_iter()
+                        .map(|workload| Panel::of_timelines(results, workload)),
+                )
+            }
+        }
+    }
+
     pub(super) fn draw(&self, results: &Results) -> Result<String> {
         let remark = if results.flaws().is_empty() {
             ""
@@ -158,12 +228,13 @@ impl Plot {
             canvas.series(system, &[left, left + 32.0].map(|x| [x, TITLE_LINE - 4.0]))?;
             canvas.text(left + 40.0, TITLE_LINE, "", system)?;
         }
-        let width = WIDTH / self.panels.len() as f64;
-        for (at, metric) in self.panels.iter().enumerate() {
+        let panels = self.panels(results);
+        let width = WIDTH / panels.len() as f64;
+        for (at, panel) in panels.iter().enumerate() {
             let left = at as f64 * width;
             canvas.panel(
-                results,
-                *metric,
+                panel,
+                self.scale,
                 left + LEFT_MARGIN,
                 left + width - RIGHT_MARGIN,
             )?;

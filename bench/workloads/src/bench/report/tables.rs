@@ -4,12 +4,16 @@ use serde_json::Value;
 
 use super::numbers::{quantity, rounded};
 use crate::bench::parts::Part;
-use crate::bench::results::{Figure, Results, Unit, distinct};
+use crate::bench::results::{
+    Figure, Metric, OWN, PREVIOUS, Results, SEND_DELAY, TIMELINE, Unit, distinct,
+};
 
 /// A smaller deficit would be shown as 1.0.
 const LEAST_DEFICIT: f64 = 1.05;
 /// Between smaller counts, a ratio is noise.
 const LEAST_COUNT: f64 = 0.1;
+/// A system that answered nothing is compared as if it had this rate.
+const LEAST_RATE: f64 = 1.0;
 
 fn row(cells: &[&str]) -> String {
     format!("| {} |\n", cells.join(" | "))
@@ -22,7 +26,7 @@ fn head(cells: &[&str]) -> String {
 /// How many times better FirnDB's value is than a rival's.
 fn lead(unit: Unit, own: f64, rival: f64) -> f64 {
     match unit {
-        Unit::PerSecond => own / rival,
+        Unit::PerSecond => own.max(LEAST_RATE) / rival.max(LEAST_RATE),
         Unit::Count => rival.max(LEAST_COUNT) / own.max(LEAST_COUNT),
         Unit::Seconds | Unit::Bytes => rival / own,
     }
@@ -31,7 +35,7 @@ fn lead(unit: Unit, own: f64, rival: f64) -> f64 {
 /// The figures of each row.
 fn rows(results: &Results) -> Vec<Vec<&Figure>> {
     let mut rows = Vec::new();
-    let figures = results.figures.iter();
+    let figures = results.figures.iter().filter(|it| it.metric != TIMELINE);
     for label in distinct(figures.clone().map(|it| (&it.workload, it.metric))) {
         rows.push(
             figures
@@ -52,6 +56,9 @@ struct Duel<'a> {
 impl<'a> Duel<'a> {
     fn of(row: &[&'a Figure]) -> Option<Self> {
         let own = row.iter().rfind(|figure| figure.is_own())?;
+        if own.metric == SEND_DELAY {
+            return None;
+        }
         let rivals = row.iter().filter(|figure| !figure.is_own());
         rivals
             .map(|rival| Self { own, rival })
@@ -60,6 +67,10 @@ impl<'a> Duel<'a> {
 
     fn lead(&self) -> f64 {
         lead(self.own.metric.unit, self.own.median(), self.rival.median())
+    }
+
+    fn is_lost(&self) -> bool {
+        self.lead() * LEAST_DEFICIT <= 1.0
     }
 
     fn cell(&self) -> String {
@@ -85,8 +96,8 @@ fn members(object: &Value) -> impl Iterator<Item = String> {
     members.map(|(name, value)| format!("{name} {}", value.to_string().trim_matches('"')))
 }
 
-/// The table of a part.
-pub(crate) fn comparison(results: &Results) -> String {
+/// The table of a part. Of the `plotted` metrics, it has only the rows in which FirnDB loses.
+pub(crate) fn comparison(results: &Results, plotted: &[Metric]) -> String {
     if !results.figures.iter().any(Figure::is_own) {
         return commands(results);
     }
@@ -97,6 +108,10 @@ pub(crate) fn comparison(results: &Results) -> String {
         let Figure {
             workload, metric, ..
         } = figures[0];
+        let duel = Duel::of(&figures);
+        if plotted.contains(metric) && !duel.as_ref().is_some_and(Duel::is_lost) {
+            continue;
+        }
         let label = if workload == previous { "" } else { workload };
         previous = workload;
         let cells = systems.iter().map(|system| {
@@ -105,9 +120,7 @@ pub(crate) fn comparison(results: &Results) -> String {
                 .map(cell)
                 .unwrap_or_default()
         });
-        let lead = Duel::of(&figures)
-            .map(|duel| duel.cell())
-            .unwrap_or_default();
+        let lead = duel.map(|duel| duel.cell()).unwrap_or_default();
         text += &row(&[
             label,
             metric.name,
@@ -120,6 +133,29 @@ pub(crate) fn comparison(results: &Results) -> String {
         text += &format!("\nError replies: {}.\n", errors.join(", "));
     }
     text
+}
+
+/// The rows of FirnDB beside those of `--previous`. Empty without that flag.
+pub(crate) fn changes(results: &Results) -> String {
+    let mut text = String::new();
+    for own in rows(results).concat().into_iter().filter(|it| it.is_own()) {
+        let previous = own.system.replace(OWN, PREVIOUS);
+        if let Some(rival) = results.get(&own.workload, own.metric, &previous) {
+            let lead = Duel { own, rival }.cell();
+            text += &row(&[
+                &own.system,
+                &own.workload,
+                own.metric.name,
+                &cell(own),
+                &cell(rival),
+                &lead,
+            ]);
+        }
+    }
+    if text.is_empty() {
+        return text;
+    }
+    head(&["System", "Workload", "Figure", "Now", "Previous", "Lead"]) + &text + "\n"
 }
 
 fn commands(results: &Results) -> String {
@@ -137,7 +173,7 @@ fn commands(results: &Results) -> String {
 /// For each rival, the figures in which it is the best, the largest difference first.
 fn deficits(results: &Results) -> Vec<String> {
     let mut duels = Vec::from_iter(rows(results).iter().filter_map(|row| Duel::of(row)));
-    duels.retain(|duel| duel.lead() * LEAST_DEFICIT <= 1.0);
+    duels.retain(Duel::is_lost);
     duels.sort_by(|a, b| a.lead().total_cmp(&b.lead()));
     let mut lines = Vec::new();
     for rival in results.systems() {
@@ -212,6 +248,18 @@ pub(super) fn runs(all: &[(&Part, Results)]) -> String {
 mod tests {
     use super::*;
     use crate::bench::results::{CPU, P99, RATE};
+
+    #[test]
+    fn the_previous_build_is_compared_but_is_no_rival() {
+        let mut results = Results::default();
+        results.add("put", RATE, "FirnDB HTTP", 10.0);
+        results.add("put", RATE, "previous HTTP", 20.0);
+        results.add_errors("previous HTTP", 1);
+        assert!(changes(&results).contains("| FirnDB HTTP | put | rate | 10/s | 20/s | 0.50 |"));
+        results.remove_previous();
+        assert_eq!(changes(&results), "");
+        assert!(!comparison(&results, &[]).contains(PREVIOUS));
+    }
 
     #[test]
     fn a_lower_rate_and_a_higher_cost_are_deficits() {
