@@ -180,6 +180,7 @@ impl RangeReader {
                 ControlFlow::Break(scan) => return Ok(scan),
                 ControlFlow::Continue(scan) => scan,
             };
+            self.permitted_request(caller, &scan, is_page)?;
             self.admit(&scan)?;
             let range_reader = Arc::clone(self);
             let caller = caller.clone();
@@ -244,7 +245,7 @@ impl RangeReader {
             let open = |scan: &_| range_reader.snapshot_source(scan, &local);
             let is_done = match kind {
                 WorkKind::Small => scan.read_from_disk(open),
-                _ => scan.read_in_queue(open),
+                _ => scan.read_in_queue(open)?,
             };
             if is_done {
                 Ok(ControlFlow::Break(scan))
@@ -254,9 +255,9 @@ impl RangeReader {
         }))
     }
 
-    /// A flood refuses the first page of a client's long range. A later page is part of work that has begun.
+    /// Fails if a flood refuses this long range. Check permissions first, because a client retries this error.
     fn admit<S: Sink>(&self, scan: &RangeScan<S>) -> Result<()> {
-        if scan.sink.is_for_client() && scan.query.cursor.is_none() {
+        if scan.yields_to_flood() {
             self.store.pool().admit_read()?;
         }
         Ok(())

@@ -50,6 +50,10 @@ pub trait Sink: Clone + Send + 'static {
     fn is_for_client(&self) -> bool {
         true
     }
+    /// Whether a flood may refuse the scan. Its client must know to try again.
+    fn may_be_refused(&self) -> bool {
+        self.is_for_client()
+    }
     /// Whether a large collection may come as several entries, one for each of its parts. Only for streams.
     fn takes_parts(&self) -> bool {
         false
@@ -508,10 +512,11 @@ impl<S: Sink> RangeScan<S> {
     }
 
     /// Reads all entries of `source` under the caller's budget. Returns whether the scan has reached its end.
-    pub(super) fn read_whole(&mut self, source: Source) -> bool {
+    pub(super) fn read_whole(&mut self, source: Source) -> Result<bool> {
         self.source = source;
         self.sink.expect_bytes(UNCOUNTED_BUFFER_BYTES);
-        self.fill_from_source(usize::MAX).is_ok() && self.is_done()
+        self.fill_from_source(usize::MAX)?;
+        Ok(self.is_done())
     }
 
     /// Forgets what has been read.

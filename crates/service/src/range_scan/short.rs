@@ -5,6 +5,7 @@
 //!
 //! In a flood of long ranges, those first attempts alone would occupy the CPUs. So they then end sooner.
 
+use firn_api::code::Code;
 use firn_store::error::Result;
 use firn_store::pool::{ENTRY_NANOS, Obstacle, SMALL_WORK_NANOS, spend, try_inline, within_budget};
 
@@ -16,14 +17,20 @@ const MAX_SHORT_LIMIT: u64 = (SMALL_WORK_NANOS / ENTRY_NANOS) as u64;
 const FLOOD_NANOS: usize = SMALL_WORK_NANOS / 8;
 
 impl<S: Sink> RangeScan<S> {
+    /// Whether a flood cuts the attempts short, and may refuse the scan. A later page is part of work that has begun.
+    pub(super) fn yields_to_flood(&self) -> bool {
+        let may_be_long = self.query.limit.is_none_or(|limit| limit > MAX_SHORT_LIMIT);
+        may_be_long && self.query.cursor.is_none() && self.sink.may_be_refused()
+    }
+
     /// Reads under the caller's budget. Returns whether the range has ended.
     fn attempt(&mut self, open: impl FnOnce(&Self) -> Result<Source>) -> bool {
-        let may_be_long = self.query.limit.is_none_or(|limit| limit > MAX_SHORT_LIMIT);
-        if may_be_long && self.store.pool().is_flooded() {
+        if self.yields_to_flood() && self.store.pool().is_flooded() {
             // Nothing is spent yet, so this fits.
             let _ = spend(SMALL_WORK_NANOS - FLOOD_NANOS);
         }
-        open(self).is_ok_and(|source| self.read_whole(source))
+        let is_done = open(self).and_then(|source| self.read_whole(source));
+        is_done.unwrap_or(false)
     }
 
     /// Reads the range on the thread of its connection. After an obstacle, the scan is at its start again.
@@ -51,13 +58,22 @@ impl<S: Sink> RangeScan<S> {
         is_short
     }
 
-    /// Like [`RangeScan::read_from_disk`], for a page of any length. It gives up at an error or an overdue key.
-    pub(super) fn read_in_queue(&mut self, open: impl FnOnce(&Self) -> Result<Source>) -> bool {
+    /// Like [`RangeScan::read_from_disk`], for a page of any length. It gives up at an overdue key or an error.
+    ///
+    /// # Errors
+    /// `overloaded`, which a second reading would only make worse.
+    pub(super) fn read_in_queue(
+        &mut self,
+        open: impl FnOnce(&Self) -> Result<Source>,
+    ) -> Result<bool> {
         let empty_sink = self.sink.clone();
-        let is_done = open(self).is_ok_and(|source| self.read_whole(source));
-        if !is_done {
-            self.rewind(empty_sink);
+        match open(self).and_then(|source| self.read_whole(source)) {
+            Ok(true) => Ok(true),
+            Err(error) if error.code == Code::Overloaded => Err(error),
+            _ => {
+                self.rewind(empty_sink);
+                Ok(false)
+            }
         }
-        is_done
     }
 }

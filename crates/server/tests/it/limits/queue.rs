@@ -1,6 +1,7 @@
 //! Which requests wait in the work queue.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use firn_io::work::waiting;
 use firn_server::grpc::proto::RangeRequest;
@@ -10,6 +11,7 @@ use firn_testkit::resp::{Resp, encode};
 use firn_testkit::server::Running;
 use serde_json::json;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, oneshot};
+use tokio::time::timeout;
 
 const KEYS: usize = 1_000;
 /// The reads that can have begun at a time.
@@ -124,5 +126,43 @@ async fn a_long_page_starts_only_twice_with_or_without_a_snapshot() {
         }
         assert_eq!(fewest, 2, "snapshot={snapshot}");
     }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flood_refuses_long_ranges_and_serves_short_ones() {
+    let (server, _resp) = loaded_server().await;
+    let jam = jam_queue(&server).await;
+    let pool = server.service.store().pool().clone();
+    let waiting = pool.queue(WorkKind::Read, || ());
+    let departures = async {
+        loop {
+            tokio::select! {
+                biased;
+                _ = pool.queue(WorkKind::Read, || ()) => panic!("the queue is jammed"),
+                () = tokio::task::yield_now() => {}
+            }
+        }
+    };
+    let requests = async {
+        for path in ["/v1/range", "/v1/range?snapshot=true"] {
+            // A request that arrives before the flood gets no reply.
+            let reply = loop {
+                if let Ok(reply) = timeout(Duration::from_millis(500), server.get(path)).await {
+                    break reply;
+                }
+            };
+            assert_eq!(reply.json()["code"], "overloaded");
+        }
+        for (path, count) in [("/v1/range?prefix=k00", 10), ("/v1/range?limit=200", 200)] {
+            assert_eq!(server.get(path).await.json()["count"], count);
+        }
+    };
+    tokio::select! {
+        _ = waiting => panic!("the queue is jammed"),
+        () = departures => {}
+        () = requests => {}
+    }
+    drop(jam);
     server.stop().await;
 }
