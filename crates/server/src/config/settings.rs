@@ -378,9 +378,9 @@ settings! {
         "Maximum size of the keys and values in a page of a range scan."
         limits.page_bytes bytes;
     "limits.inflight_bytes" "FIRN_LIMITS_INFLIGHT_BYTES" "--limits-inflight-bytes" "SIZE" "auto"
-        "Memory limit for all in-flight request bodies, large replies and intermediate results of Redis commands. \
-         Beyond it, requests are rejected as overloaded. As much again is shared by one command that exceeds the \
-         limit and by the tables that clients fill, such as subscriptions and tracked keys. auto is about 1/8 of the \
+        "Size of each of the four memory pools that serve clients. They hold requests and large replies, \
+         large Redis commands, buffers, and tables such as subscriptions. \
+         When the first is full, requests are rejected as overloaded. auto is about 1/8 of the \
          process's memory limit, at most 256MiB, and at least the largest body."
         limits.inflight_bytes bytes_or_auto;
     "limits.watches" "FIRN_LIMITS_WATCHES" "--limits-watches" "COUNT" "auto"

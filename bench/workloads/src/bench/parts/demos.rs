@@ -63,7 +63,7 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
                 let batch = number(last, "keys_per_batch")?;
                 let time = number(last, "seconds")?;
                 let name = format!(
-                    "100-byte overwrites in batches of {batch}, for {time} s at {times:.0} times the memory"
+                    "keys with 100-byte values, overwritten in batches of {batch}, for {time} s at {times:.0} times the memory"
                 );
                 add(&name, RATE, number(last, "keys_per_second")?);
             }

@@ -8,7 +8,7 @@ use crate::bench::results::{P50, P99, RATE, Results, SEND_DELAY};
 use crate::bench::session::{Protocol, Session};
 use crate::bench::systems::{ETCD, KVROCKS, REDIS, Settings, System};
 
-const THOUSANDS_PER_SECOND: [u64; 4] = [2, 10, 25, 100];
+const THOUSANDS_PER_SECOND: [u64; 4] = [2, 8, 30, 100];
 /// Enough that a request which is due finds a free one, unless the server is far behind.
 const CONNECTIONS: u64 = 512;
 /// Above this share of a system's highest rate, its latency would depend on the length of a turn.
