@@ -1,5 +1,6 @@
-//! The writes of the key/value API, which behave alike on a server, a cluster and shards.
+//! The key/value API, which behaves alike on a server, a cluster and shards.
 
 mod batches;
+mod flood;
 mod idempotency;
 mod routes;

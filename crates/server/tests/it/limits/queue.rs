@@ -1,21 +1,12 @@
 //! Which requests wait in the work queue.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use firn_io::work::waiting;
 use firn_server::grpc::proto::RangeRequest;
-use firn_service::pool::WorkKind;
 use firn_testkit::grpc::Rpc;
 use firn_testkit::resp::{Resp, encode};
-use firn_testkit::server::Running;
+use firn_testkit::server::{Running, jam_queue};
 use serde_json::json;
-use tokio::sync::{OwnedRwLockWriteGuard, RwLock, oneshot};
-use tokio::time::timeout;
 
 const KEYS: usize = 1_000;
-/// The reads that can have begun at a time.
-const BEGUN_READS: usize = 256;
 
 async fn loaded_server() -> (Running, Resp) {
     let server = Running::start().await;
@@ -25,28 +16,10 @@ async fn loaded_server() -> (Running, Resp) {
     (server, resp)
 }
 
-/// No further read begins in the queue until the result is dropped.
-async fn jam_queue(server: &Running) -> OwnedRwLockWriteGuard<()> {
-    let lock = Arc::new(RwLock::new(()));
-    let guard = Arc::clone(&lock).write_owned().await;
-    for _ in 0..BEGUN_READS {
-        let pool = server.service.store().pool().clone();
-        let lock = Arc::clone(&lock);
-        let (begin, has_begun) = oneshot::channel();
-        let job = move || {
-            begin.send(()).unwrap();
-            waiting(|| drop(lock.blocking_read()));
-        };
-        tokio::spawn(async move { pool.queue(WorkKind::Read, job).await });
-        has_begun.await.unwrap();
-    }
-    guard
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn only_long_scans_wait_in_the_queue() {
     let (server, mut resp) = loaded_server().await;
-    let jam = jam_queue(&server).await;
+    let jam = jam_queue(server.service.store().pool()).await;
     for query in [
         "prefix=k00",
         "limit=10&snapshot=true",
@@ -126,43 +99,5 @@ async fn a_long_page_starts_only_twice_with_or_without_a_snapshot() {
         }
         assert_eq!(fewest, 2, "snapshot={snapshot}");
     }
-    server.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_flood_refuses_long_ranges_and_serves_short_ones() {
-    let (server, _resp) = loaded_server().await;
-    let jam = jam_queue(&server).await;
-    let pool = server.service.store().pool().clone();
-    let waiting = pool.queue(WorkKind::Read, || ());
-    let departures = async {
-        loop {
-            tokio::select! {
-                biased;
-                _ = pool.queue(WorkKind::Read, || ()) => panic!("the queue is jammed"),
-                () = tokio::task::yield_now() => {}
-            }
-        }
-    };
-    let requests = async {
-        for path in ["/v1/range", "/v1/range?snapshot=true"] {
-            // A request that arrives before the flood gets no reply.
-            let reply = loop {
-                if let Ok(reply) = timeout(Duration::from_millis(500), server.get(path)).await {
-                    break reply;
-                }
-            };
-            assert_eq!(reply.json()["code"], "overloaded");
-        }
-        for (path, count) in [("/v1/range?prefix=k00", 10), ("/v1/range?limit=200", 200)] {
-            assert_eq!(server.get(path).await.json()["count"], count);
-        }
-    };
-    tokio::select! {
-        _ = waiting => panic!("the queue is jammed"),
-        () = departures => {}
-        () = requests => {}
-    }
-    drop(jam);
     server.stop().await;
 }

@@ -1,0 +1,28 @@
+//! Stops the work queue of a server.
+
+use std::sync::Arc;
+
+use firn_io::work::waiting;
+use firn_service::pool::{Pool, WorkKind};
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock, oneshot};
+
+/// The reads that can have begun at a time.
+const BEGUN_READS: usize = 256;
+
+/// No further read begins in the queue until the result is dropped.
+pub async fn jam_queue(pool: &Pool) -> OwnedRwLockWriteGuard<()> {
+    let lock = Arc::new(RwLock::new(()));
+    let guard = Arc::clone(&lock).write_owned().await;
+    for _ in 0..BEGUN_READS {
+        let pool = pool.clone();
+        let lock = Arc::clone(&lock);
+        let (begin, has_begun) = oneshot::channel();
+        let job = move || {
+            begin.send(()).unwrap();
+            waiting(|| drop(lock.blocking_read()));
+        };
+        tokio::spawn(async move { pool.queue(WorkKind::Read, job).await });
+        has_begun.await.unwrap();
+    }
+    guard
+}
