@@ -389,8 +389,8 @@ impl Forwarder {
         if scripts.all(|script| self.redis.scripts().has_completed(script)) {
             return Ok(());
         }
-        let detail = "the leader failed while it ran this script for the first time; the script was not retried and \
-                      wrote nothing. Check the log of that node before you send it again";
+        let detail = "the leader failed during the first run of a script in this command or its pipeline; the command \
+                      was not retried and wrote nothing. Check the log of that node before you send the script again";
         tracing::warn!("{detail}");
         Err(Error::new(Code::NoLeader, detail))
     }
