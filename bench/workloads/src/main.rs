@@ -38,7 +38,8 @@ FIRN is the binary to measure, usually target/dist/firn.
           than 2.5 times. NAME selects scenarios
   soak    Run every protocol on two shards of three nodes in cgroups of 256 MiB, with backups,
           elections and one slow disk, for MINUTES (default 60). Fails if CPU time per request,
-          memory or disk in the last third exceed those of the middle third by 10 %. Needs root
+          memory or disk in the last third exceed those of the middle third by 10 %. Needs root.
+          Caches fill for about 40 minutes, so a shorter run can fail without a leak
   churn   Create keys that expire as fast as possible, for MINUTES (default 10). Fails unless the
           data files level off, and are within twice the live data two minutes later
   balance Grow a store with MIB (default 1024) of data from one shard to three, under load. Fails
