@@ -50,6 +50,7 @@ pub use crate::serve::signals::termination;
 use crate::telemetry::logging;
 use crate::{resp, tasks};
 
+mod abandoned;
 mod accept;
 mod beyond_limit;
 mod bind;
@@ -241,6 +242,7 @@ impl Server {
             let connection = serve_connection(
                 builders.clone(),
                 (stream, peer, admission),
+                tokio::time::Instant::now(),
                 (
                     frontend,
                     listener.dialect_handler.clone(),

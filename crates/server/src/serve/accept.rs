@@ -27,6 +27,7 @@ use crate::http2::{self, AnyBody, Replies};
 use crate::net::handshake::Handshake;
 use crate::net::listen::Admission;
 use crate::net::timeouts::{Activity, Protocol, TimeoutStream};
+use crate::serve::abandoned;
 use crate::serve::beyond_limit::{BeyondLimit, IDLE_TIMEOUT};
 use crate::serve::turns::{Http2Turn, detect_protocol, serve_http1};
 
@@ -115,6 +116,7 @@ pub(super) struct Builders {
 pub(super) async fn serve_connection(
     mut builders: Builders,
     (stream, peer, admission): (TcpStream, SocketAddr, Admission),
+    accepted_at: tokio::time::Instant,
     (frontend, dialect_handler, handshake): (
         Arc<HttpFrontend>,
         Option<Arc<DialectHandler>>,
@@ -124,6 +126,7 @@ pub(super) async fn serve_connection(
     mut phase: watch::Receiver<Phase>,
     alive: mpsc::Sender<()>,
 ) {
+    let has_given_up = abandoned::has_client_given_up(accepted_at.elapsed());
     let (_slot, beyond_limit) = match admission {
         Admission::WithinLimit(slot) => (Some(slot), None),
         Admission::BeyondLimit(place) => {
@@ -157,6 +160,12 @@ pub(super) async fn serve_connection(
         timeouts,
         frontend.core.clone(),
     );
+    if has_given_up
+        && let Ok(Some(request)) = io.peek().await
+        && abandoned::shed(request, frontend.core.store().pool())
+    {
+        return;
+    }
     let connections = frontend.core.store().budget().connections();
     let protocol = match &dialect_handler {
         // Dialects support only HTTP/1.

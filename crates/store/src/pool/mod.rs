@@ -206,6 +206,11 @@ impl Pool {
         Err(Error::overloaded(detail, RETRY_LATER_MS))
     }
 
+    /// Counts a read whose client left before it reached the queue. Many of them are a flood.
+    pub fn record_departure(&self) {
+        self.queue.record_departure();
+    }
+
     /// The state of the queue.
     pub fn queue_stats(&self) -> QueueStats {
         self.queue.stats()

@@ -167,12 +167,18 @@ impl Queue {
         }
     }
 
+    /// Records that the client of a read has left.
+    pub(super) fn record_departure(&self) {
+        let now = self.now();
+        self.policy.lock().record_departure(now);
+        self.flood.lock().record_unserved(now);
+    }
+
     /// Stops a read: at once if it waits, and otherwise at its next checkpoint.
     pub(super) fn abandon(&self, state: &JobState) {
         self.abandoned.fetch_add(1, Ordering::Relaxed);
         state.is_abandoned.store(true, Ordering::Relaxed);
-        self.policy.lock().record_departure(self.now());
-        self.flood.lock().record_unserved(self.now());
+        self.record_departure();
         // Dropping the waker drops the job, or wakes it. That must happen outside the lock.
         let waker = self.policy.lock().withdraw(state.id);
         drop(waker);

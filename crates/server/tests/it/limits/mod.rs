@@ -1,5 +1,6 @@
 //! Limits on memory, on rates and on slow clients.
 
+mod abandoned;
 mod buffers;
 mod memory;
 mod queue;
