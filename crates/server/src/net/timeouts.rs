@@ -406,6 +406,22 @@ impl TimeoutStream {
         Ok(Some(&self.first))
     }
 
+    /// Waits for the end of the input, and returns all of it, or `None` if it is long. The next read returns it again.
+    pub(crate) async fn peek_to_end(&mut self) -> Option<&[u8]> {
+        /// Less than hyper takes in its first read.
+        const MAX_BYTES: usize = 2 << 10;
+        self.peek().await.ok()??;
+        let mut seen = Vec::with_capacity(MAX_BYTES);
+        // An error ends the input too, as when a TLS client leaves without `close_notify`.
+        let _ = (&mut *self)
+            .take(MAX_BYTES as u64)
+            .read_to_end(&mut seen)
+            .await;
+        seen.append(&mut self.first);
+        self.first = seen;
+        (self.first.len() < MAX_BYTES).then_some(self.first.as_slice())
+    }
+
     /// Takes back what hyper has read beyond the last request, and the right to the buffers that hyper had.
     pub(crate) fn take_back(&mut self, unparsed: &[u8]) {
         self.large_buffers = None;

@@ -161,9 +161,14 @@ pub(super) async fn serve_connection(
         frontend.core.clone(),
     );
     if has_given_up
-        && let Ok(Some(request)) = io.peek().await
-        && abandoned::shed(request, frontend.core.store().pool())
+        && dialect_handler.is_none()
+        && io
+            .peek_to_end()
+            .await
+            .is_some_and(abandoned::is_single_range)
+        && frontend.core.store().pool().shed_abandoned_read()
     {
+        tracing::debug!("closed the connection of an abandoned range");
         return;
     }
     let connections = frontend.core.store().budget().connections();

@@ -33,7 +33,7 @@ const URGENT_PATHS: [&[u8]; 5] = [
 ];
 
 /// The turn that a request needs, given its first bytes.
-pub(super) fn turn_for(request: &[u8]) -> Option<TurnKind> {
+fn turn_for(request: &[u8]) -> Option<TurnKind> {
     let mut words = request.split(|byte| *byte == b' ');
     let method = words.next().unwrap_or_default();
     let path = words.next().unwrap_or_default();

@@ -1,9 +1,9 @@
-//! Detects a flood: so many reads go unserved that merely receiving them starves the others.
+//! Detects a flood: so many large reads go unserved that merely receiving them starves the others.
 //!
 //! A client that gives up closes its connection, and opens another. That costs the server a third of a page of 1,000
 //! entries, so at three times the capacity nothing else would run. A refusal keeps the connection, and is far cheaper.
 //!
-//! Only clients that leave can start a flood, so a burst of patient ones never does. Refusals keep it going.
+//! Only clients that close their connection or its sending half can start a flood. Refusals keep it going.
 
 use std::time::Duration;
 

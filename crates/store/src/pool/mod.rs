@@ -206,9 +206,9 @@ impl Pool {
         Err(Error::overloaded(detail, RETRY_LATER_MS))
     }
 
-    /// Counts a read whose client left before it reached the queue. Many of them are a flood.
-    pub fn record_departure(&self) {
-        self.queue.record_departure();
+    /// Counts a read whose client left before it reached the queue. Returns whether to drop it, because of a flood.
+    pub fn shed_abandoned_read(&self) -> bool {
+        self.queue.shed_abandoned()
     }
 
     /// The state of the queue.

@@ -167,8 +167,17 @@ impl Queue {
         }
     }
 
-    /// Records that the client of a read has left.
-    pub(super) fn record_departure(&self) {
+    /// Counts a read that was abandoned before it was submitted. Returns whether to drop it.
+    pub(super) fn shed_abandoned(&self) -> bool {
+        self.record_departure();
+        let is_shed = self.is_flooded();
+        if is_shed {
+            self.abandoned.fetch_add(1, Ordering::Relaxed);
+        }
+        is_shed
+    }
+
+    fn record_departure(&self) {
         let now = self.now();
         self.policy.lock().record_departure(now);
         self.flood.lock().record_unserved(now);

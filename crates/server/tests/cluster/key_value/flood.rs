@@ -11,16 +11,20 @@ const KEYS: usize = 1_000;
 const LONG_RANGE: &str = "/v1/range?prefix=k";
 /// A request without a reply after this time is taken to wait in the queue.
 const PATIENCE: Duration = Duration::from_millis(500);
+/// Enough to start a flood, or to renew it.
+const DEPARTURES_PER_CPU: usize = 250;
+const INTERVAL: Duration = Duration::from_millis(50);
 
-/// Lets one read wait in a jammed queue, and abandons others without a pause.
+/// Lets one read wait in a jammed queue, and keeps abandoning others.
 async fn flood(pool: &Pool) {
+    let cpus = std::thread::available_parallelism().unwrap().get();
     let mut waiting = pin!(pool.queue(WorkKind::Read, || ()));
     loop {
-        tokio::select! {
-            biased;
-            _ = &mut waiting => return,
-            _ = pool.queue(WorkKind::Read, || ()) => return,
-            () = tokio::task::yield_now() => {}
+        for _ in 0..DEPARTURES_PER_CPU * cpus {
+            pool.shed_abandoned_read();
+        }
+        if timeout(INTERVAL, &mut waiting).await.is_ok() {
+            return;
         }
     }
 }
