@@ -75,8 +75,10 @@ async fn replies(server: &Running, flooded: Option<Pool>) -> [usize; CLIENTS.len
 
 #[test]
 fn only_a_flood_sheds_them_and_only_if_they_read_one_range() {
+    // The accept loop must get its turn after each stall, whether a socket or another thread has woken it.
     let runtime = Builder::new_current_thread()
         .event_interval(1)
+        .global_queue_interval(1)
         .enable_all()
         .build();
     runtime.unwrap().block_on(async {
