@@ -226,6 +226,7 @@ fn overwrite(table_bytes: u64, keys: u64, len_of: fn(u64) -> usize) {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
 fn the_work_of_a_compaction_does_not_grow_with_the_store() {
     for keys in [KEYS, 10 * KEYS] {
         overwrite(TABLE_BYTES, keys, |_| VALUE_BYTES);

@@ -173,6 +173,7 @@ async fn through_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn over_shards() {
     compare_routes(Node(&Store::split_at_m([1, 1]).await, (0, 0))).await;
 }

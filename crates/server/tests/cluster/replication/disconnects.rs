@@ -103,6 +103,7 @@ async fn a_write_that_waits_for_a_shard_that_is_down_never_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_write_that_waits_for_a_leader_never_starts() {
     // Only the cancellation can end the requests.
     let mut store =
