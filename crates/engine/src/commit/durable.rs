@@ -8,6 +8,7 @@ use firn_io::wal::{Entry, Lsn};
 use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::Result;
 use crate::base::options::Durability;
+use crate::commit::admission::Admission;
 use crate::commit::insert::Logged;
 use crate::commit::{IfNoSegment, Prepared, WriteOptions, seqnos_after};
 use crate::compaction::scheduler;
@@ -43,16 +44,28 @@ impl Core {
         options: &WriteOptions,
     ) -> Result<Commit> {
         file_reader::check_may_wait()?;
-        let write = Write {
+        let mut admission = Admission::new(&self.reservations);
+        let mut write = Write {
             reads: self.prepare(batch, options, true)?,
             watched: self.watch_read_set(batch, true)?,
             batch: std::mem::take(batch),
+            yielding_thread: None,
+            has_yielded: false,
             result: None,
         };
         let clock = &*self.env.clock;
-        let write = self
-            .writers
-            .run(write, clock, |writes| self.write_group(writes));
+        loop {
+            write.yielding_thread = admission.yielding_thread();
+            write.has_yielded = false;
+            write = self
+                .writers
+                .run(write, clock, |writes| self.write_group(writes));
+            if !write.has_yielded {
+                break;
+            }
+            admission.wait(&write.batch, self.max_delay(options));
+        }
+        drop(admission);
         *batch = write.batch;
         match write.result {
             Some(result) => result.map_err(|error| self.on_rejected(batch, error)),
@@ -66,7 +79,7 @@ impl Core {
         }
     }
 
-    /// Writes batches in order and gives each its result.
+    /// Writes batches in order and gives each its result, except those that step back for a transaction.
     fn write_group(self: &Arc<Self>, writes: &mut [Write]) {
         let _poison_guard = PoisonOnPanic {
             core: self,
@@ -75,16 +88,11 @@ impl Core {
         let mut done = GroupResult::default();
         {
             let mut commit = self.commit_lock();
-            let mut rest = &mut *writes;
-            while !rest.is_empty() {
-                let count = self.count_batchable(rest).max(1);
-                let (now, later) = rest.split_at_mut(count);
-                if count == 1 || !self.append_group(&mut commit, now, &mut done) {
-                    for write in now {
-                        self.append_one(&mut commit, write, &mut done);
-                    }
-                }
-                rest = later;
+            for write in &mut *writes {
+                write.has_yielded = self.reservations.must_yield(|| write.yielding_thread);
+            }
+            for admitted in writes.split_mut(|write| write.has_yielded) {
+                self.append_all(&mut commit, admitted, &mut done);
             }
         }
         self.start_upkeep();
@@ -95,11 +103,32 @@ impl Core {
             Some(end) => self.log().and_then(|log| self.make_durable(log, end)),
             None => Ok(()),
         };
-        for (write, result) in writes.iter_mut().zip(done.results) {
+        let admitted = writes.iter_mut().filter(|write| !write.has_yielded);
+        for (write, result) in admitted.zip(done.results) {
             let durable = durable
                 .as_ref()
                 .map_err(|e| e.duplicate().with_unknown_outcome());
             write.result = Some(result.and_then(|commit| durable.map(|()| commit)));
+        }
+    }
+
+    /// Writes batches in order, with as few WAL appends as possible.
+    fn append_all(
+        self: &Arc<Self>,
+        commit: &mut CommitState,
+        writes: &mut [Write],
+        done: &mut GroupResult,
+    ) {
+        let mut rest = writes;
+        while !rest.is_empty() {
+            let count = self.count_batchable(rest).max(1);
+            let (now, later) = rest.split_at_mut(count);
+            if count == 1 || !self.append_group(commit, now, done) {
+                for write in now {
+                    self.append_one(commit, write, done);
+                }
+            }
+            rest = later;
         }
     }
 

@@ -3,9 +3,10 @@
 //! 1. *Backpressure.* The pacer delays a writer while background work is behind. A write whose delay would exceed its
 //!    limit is rejected.
 //! 2. *Order.* The writer reads the keys of its conditions (`conditions`), and finds the places of its operations in
-//!    the memtables (`plan`). Under the commit lock, it then checks the conditions and its read set (`validate`),
-//!    assigns sequence numbers, appends the record to the WAL and inserts the operations (`insert`). The append is a
-//!    copy into a mapped segment, or one system call if the WAL is synced often.
+//!    the memtables (`plan`). Under the commit lock, it then checks that no transaction runs alone (`admission`),
+//!    checks the conditions and its read set (`validate`), assigns sequence numbers, appends the record to the WAL and
+//!    inserts the operations (`insert`). The append is a copy into a mapped segment, or one system call if the WAL is
+//!    synced often.
 //! 3. *Sync.* Outside the lock, a writer that needs durability either syncs the WAL for all earlier writers or waits
 //!    for the thread that does.
 //! 4. *Publish.* Readers see batches in sequence order, and a `sync` batch only once it is durable, so power loss
@@ -28,6 +29,7 @@
 //! After step 3 it is durable. A failed append or fsync poisons the WAL. Pending batches stay unpublished, although
 //! recovery may find them, so their writers get an unknown-outcome error. Later writes are rejected.
 
+mod admission;
 mod conditions;
 mod durable;
 mod insert;
@@ -46,6 +48,7 @@ use crate::base::batch::{Commit, WriteBatch};
 use crate::base::error::{Error, Result};
 use crate::base::key::{NamespaceId, SeqNo};
 use crate::base::options::Durability;
+use crate::commit::admission::Admission;
 use crate::commit::insert::Logged;
 use crate::commit::plan::Plan;
 use crate::compaction::scheduler;
@@ -57,8 +60,6 @@ use crate::core::{CommitState, Core, RECORD_BATCH, RECORD_DROP, Trees};
 use crate::table::file_reader;
 use crate::tree::{Immutable, Tree};
 
-/// How often a write that has the commit lock steps back for a transaction that has begun to run alone.
-const MAX_YIELDS: u32 = 8;
 /// For a durable batch of at least this size, writeback starts before the memtable insert, so that the two overlap. For
 /// smaller batches the extra system call costs more than it saves.
 const EARLY_SYNC_BYTES: usize = 8 << 10;
@@ -271,21 +272,12 @@ impl Core {
         } else {
             IfNoSegment::Request
         };
-        let mut yields_left = MAX_YIELDS;
-        let mut place = None;
+        let mut admission = Admission::new(&self.reservations);
         let result = loop {
             let mut commit = self.lock_to_write(may_wait)?;
-            // A transaction may have begun its attempt alone since this write looked for reservations.
-            if self.reservations.has_any()
-                && yields_left > 0
-                && self.reservations.is_another_alone()
-            {
+            if self.reservations.must_yield(|| admission.yielding_thread()) {
                 drop(commit);
-                // Without a place, each turn could go to a later transaction, until this write interrupts one.
-                place.get_or_insert_with(|| self.reservations.enter());
-                let max_delay = self.max_delay(options);
-                let has_turn = self.reservations.wait_for_turn(batch, max_delay);
-                yields_left = if has_turn { yields_left - 1 } else { 0 };
+                admission.wait(batch, self.max_delay(options));
                 continue;
             }
             if unchecked_since.is_some_and(|at| at != commit.last_seqno) {
@@ -308,7 +300,7 @@ impl Core {
             // Other writers may fill that segment first. Then wait under the lock, so that a large batch cannot starve.
             if_no_segment = IfNoSegment::Wait;
         };
-        drop(place);
+        drop(admission);
         drop(prepared);
         self.start_upkeep();
         let (appended, needs_scheduling) = result.map_err(|error| match error {

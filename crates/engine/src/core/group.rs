@@ -13,6 +13,7 @@
 //! `cargo xtask loom` model-checks this module.
 
 use std::sync::Arc;
+use std::thread::ThreadId;
 use std::time::Duration;
 
 use firn_io::clock::Clock;
@@ -45,6 +46,10 @@ pub(crate) struct Write {
     pub(crate) reads: Vec<ConditionRead>,
     /// The registration of the batch's read set, if it has one.
     pub(crate) watched: Option<Arc<WatchedRead>>,
+    /// The writer's thread, as long as the write may step back for a transaction that runs alone.
+    pub(crate) yielding_thread: Option<ThreadId>,
+    /// The write has stepped back for such a transaction. Nothing was written, and it has no result.
+    pub(crate) has_yielded: bool,
     pub(crate) result: Option<Result<Commit>>,
 }
 

@@ -91,12 +91,19 @@ impl Reservations {
         self.has_any.load(Ordering::Relaxed)
     }
 
-    /// Whether the oldest reservation is that of another thread, which runs alone.
+    /// Whether a write must step back, because the transaction of another thread runs alone. `writer` returns the
+    /// write's thread, or `None` if the write may not wait. The caller holds the commit lock.
+    #[inline]
+    pub(crate) fn must_yield(&self, writer: impl FnOnce() -> Option<ThreadId>) -> bool {
+        self.has_any() && writer().is_some_and(|thread| self.is_another_alone(thread))
+    }
+
+    /// Whether the oldest reservation runs alone, and does not belong to `thread`.
     #[cold]
-    pub(crate) fn is_another_alone(&self) -> bool {
+    fn is_another_alone(&self, thread: ThreadId) -> bool {
         let queue = self.queue.lock();
         let first = queue.reserved.iter().find(|first| !first.is_overdue);
-        first.is_some_and(|first| first.is_alone && first.thread != thread::current().id())
+        first.is_some_and(|first| first.is_alone && first.thread != thread)
     }
 
     /// Waits while `batch` touches an earlier reservation, but no longer than `max_delay`. Returns whether its turn has

@@ -8,6 +8,7 @@
 use crate::base::error::Result;
 use crate::base::event::Event;
 use crate::base::formats;
+use crate::base::key::SeqNo;
 use crate::base::options::Compression;
 use crate::core::Core;
 use crate::table::sstable::TableFormat;
@@ -23,8 +24,13 @@ impl Core {
     /// to the manifest.
     pub(crate) fn raise_format_version(&self, to: u16) -> Result<()> {
         let from = self.versions.format_level();
-        if from < to {
-            self.versions.raise_format_level(to)?;
+        if from >= to {
+            return Ok(());
+        }
+        self.versions.raise_format_level(to)?;
+        // Every node of a new cluster is raised before its first write. No older release has data in it.
+        let is_new_node = self.external.is_some() && self.snapshots.published() == SeqNo::ZERO;
+        if !is_new_node {
             self.observer.emit(Event::FormatRaised { from, to });
         }
         Ok(())

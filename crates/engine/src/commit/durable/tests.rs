@@ -59,6 +59,8 @@ fn queued(db: &Db, batches: Vec<WriteBatch>) -> Vec<Write> {
         reads: db.core().read_conditions(&batch).unwrap(),
         watched: db.core().watch_read_set(&batch, true).unwrap(),
         batch,
+        yielding_thread: Some(std::thread::current().id()),
+        has_yielded: false,
         result: None,
     });
     batches.collect()
@@ -78,6 +80,35 @@ fn put(key: &[u8], value: &[u8]) -> WriteBatch {
     let mut batch = WriteBatch::new();
     batch.put(DEFAULT_NS, key, value).unwrap();
     batch
+}
+
+#[test]
+fn queued_writes_step_back_for_a_transaction_that_has_begun_to_run_alone() {
+    let fixture = open(&MemFs::new());
+    let db = &fixture.db;
+    let keys = [&b"first"[..], b"own", b"second", b"impatient"];
+    let mut writes = queued(db, keys.map(|key| put(key, b"")).into());
+    let go_alone = || {
+        let reservation = db.core().reservations.enter();
+        reservation.go_alone();
+        (reservation, std::thread::current().id())
+    };
+    let (reservation, owner) = std::thread::scope(|scope| scope.spawn(go_alone).join().unwrap());
+    writes[1].yielding_thread = Some(owner);
+    writes[3].yielding_thread = None;
+
+    db.core().write_group(&mut writes);
+    let stored = || keys.map(|key| db.get(key).unwrap().is_some());
+    assert_eq!(stored(), [false, true, false, true]);
+    for (write, is_stored) in writes.iter().zip(stored()) {
+        assert_eq!(write.has_yielded, !is_stored);
+        assert_eq!(matches!(write.result, Some(Ok(_))), is_stored);
+    }
+
+    drop(reservation);
+    writes.retain(|write| write.has_yielded);
+    db.core().write_group(&mut writes);
+    assert_eq!(stored(), [true; 4]);
 }
 
 #[test]
