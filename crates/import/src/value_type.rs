@@ -9,7 +9,7 @@ use firn_redis::import::batch;
 use crate::entry::{Entry, Kind};
 use crate::error::{Failure, Result};
 use crate::messages::warn;
-use crate::text::show_key;
+use crate::text::{count, show_key};
 
 /// What the imported values are stored as.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -17,8 +17,8 @@ pub enum ValueType {
     /// Strings, unless the input names another type
     #[default]
     String,
-    /// JSON documents, which indexes can search. In CSV, a column that has only JSON numbers gets numbers, and an empty
-    /// cell becomes null
+    /// JSON documents, which indexes can search. In CSV, a column of JSON numbers gets numbers. An empty cell becomes
+    /// null, and so does a missing number such as NA
     Json,
 }
 
@@ -49,11 +49,27 @@ impl ValueType {
     }
 }
 
+/// How programs and people write a missing number. Case does not matter.
+#[rustfmt::skip]
+const MISSING: &[&str] = &[
+    // R, pandas, SAS and Stata
+    "NA", "<NA>", "NaN", "-NaN", ".",
+    // Databases and programming languages
+    "NULL", "(null)", "<null>", "[null]", "\\N", "None", "nil", "<nil>", "undefined",
+    // The failed formulas of spreadsheets
+    "#N/A", "#NA", "#NV", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!", "#ERROR!",
+    // People
+    "n/a", "n.a.", "n.a", "n/d", "n.d.", "missing", "unknown", "tbd", "?", "..", "...", "-", "--", "---",
+    "\u{2013}", "\u{2014}",
+];
+
 /// What a cell of a table looks like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cell {
     Blank,
     Number,
+    /// One of [`MISSING`]. Among text it may be meant literally: `NA` is also the country code of Namibia.
+    Missing,
     /// Text that people may mean as a number, such as `1,5` or `$3`.
     NumberAsText,
     Text,
@@ -73,6 +89,9 @@ impl Cell {
         {
             return Self::Number;
         }
+        if MISSING.iter().any(|word| word.eq_ignore_ascii_case(cell)) {
+            return Self::Missing;
+        }
         let without_symbols = cell.trim_matches(|c: char| !c.is_alphanumeric());
         let is_in_number = |c: char| is_digit(c) || c.is_whitespace() || ".,'\u{2019}".contains(c);
         if !without_symbols.is_empty() && without_symbols.chars().all(is_in_number) {
@@ -91,15 +110,20 @@ pub(crate) struct Contents {
     text: Option<String>,
     /// The first number whose point may separate thousands.
     ambiguous: Option<String>,
+    /// The first cell that may stand for a missing number, and how many there are.
+    missing: Option<String>,
+    missing_cells: u64,
 }
 
 impl Contents {
     pub(crate) fn add(&mut self, cell: &str, line: u64) {
         let kind = Cell::of(cell);
         self.has_numbers |= kind == Cell::Number;
+        self.missing_cells += u64::from(kind == Cell::Missing);
         let example = match kind {
             Cell::Number if may_have_thousands_point(cell.trim()) => &mut self.ambiguous,
             Cell::Blank | Cell::Number => return,
+            Cell::Missing => &mut self.missing,
             Cell::NumberAsText => &mut self.number_as_text,
             Cell::Text => &mut self.text,
         };
@@ -118,7 +142,7 @@ impl Contents {
         }
         match Cell::of(cell) {
             // An index takes `null` for a missing value, but leaves out a document with `""` in place of a number.
-            Cell::Blank => out.extend_from_slice(b"null"),
+            Cell::Blank | Cell::Missing => out.extend_from_slice(b"null"),
             Cell::Number => out.extend_from_slice(cell.trim().as_bytes()),
             Cell::NumberAsText | Cell::Text => {
                 return Err("the file has changed while it was read: import it again".into());
@@ -138,13 +162,36 @@ impl Contents {
                  remove it and import the file again"
             ));
         }
-        let beside_numbers = self.text.as_ref().filter(|_| self.has_numbers);
-        if let Some(example) = self.number_as_text.as_ref().or(beside_numbers) {
+        if self.is_numeric() {
+            if let Some(example) = &self.missing {
+                warn(format_args!(
+                    "{example} in the column {column:?} is read as a missing number, and stored as null (such cells \
+                     in this column: {})",
+                    count(self.missing_cells)
+                ));
+            }
+        } else if let Some(example) = self.surprising_text() {
             warn(format_args!(
-                "{example} in the column {column:?} is no JSON number, so the whole column is stored as text: for \
-                 numbers, write them like -1234.5, and leave missing ones empty"
+                "{example} in the column {column:?} is no JSON number, so the whole column is stored as text, and an \
+                 index with this column as NUMERIC leaves out these documents: for numbers, write them like -1234.5, \
+                 and leave missing ones empty"
             ));
         }
+    }
+
+    /// The cell that has made this a column of text, if numbers may have been meant.
+    fn surprising_text(&self) -> Option<&String> {
+        if self.number_as_text.is_some() {
+            return self.number_as_text.as_ref();
+        }
+        if self.has_numbers {
+            return self.text.as_ref();
+        }
+        if self.text.is_none() {
+            // Nothing tells whether a column that has only `NA` lacks its numbers, or says North America.
+            return self.missing.as_ref();
+        }
+        None
     }
 }
 

@@ -396,7 +396,7 @@ fn rows_become_documents_with_their_numbers() {
         "csv",
         &by_id,
         "id;a;b;c;d;e;f;g\n1;-0.50;\"2E3\";007;;1,5;1e999;true\n2;n/a;12.000;;;;;\n",
-        r#"{"id":1,"a":"-0.50","b":2E3,"c":"007","d":null,"e":"1,5","f":"1e999","g":"true"}"#,
+        r#"{"id":1,"a":-0.50,"b":2E3,"c":"007","d":null,"e":"1,5","f":"1e999","g":"true"}"#,
     );
     let codes = format!(
         "id,zip,n\n1,10115, -0.50\n{}3,01067,7\n4,bad,row,\"x\"\n",
@@ -437,4 +437,55 @@ fn rows_become_documents_with_their_numbers() {
         b"",
         "--type json cannot be used",
     );
+}
+
+/// Imports CSV as documents. Returns them, and the messages.
+fn csv_documents(input: &str) -> (Vec<String>, String) {
+    let test_dir = TestDir::new();
+    let command = "import --format csv --key id --type json --quiet --data-dir d";
+    let output = test_dir.run_with(&Vec::from_iter(command.split(' ')), input.as_bytes());
+    assert_eq!(output.code, 0, "{output:?}");
+    let exported = test_dir.run(&["export", "--data-dir", "d"]);
+    let mut documents = Vec::new();
+    for line in exported.text().lines() {
+        let entry: serde_json::Value = serde_json::from_str(line).unwrap();
+        documents.extend(entry["value"].as_str().map(str::to_owned));
+    }
+    (documents, output.stderr)
+}
+
+#[test]
+fn a_missing_number_leaves_its_column_numeric() {
+    let spellings = [
+        "NA", "n/a", " N/A ", "\"NA\"", "\\N", "NULL", "null", "NaN", "nan", "None", "<NA>",
+        "#N/A", "#DIV/0!", "-", "\u{2014}", ".", "?",
+    ];
+    let mut input = "id,price\na,1.5\n".to_owned();
+    let mut expected = vec![r#"{"id":"a","price":1.5}"#.to_owned()];
+    for (row, spelling) in spellings.iter().enumerate() {
+        input.push_str(&format!("b{row:02},{spelling}\n"));
+        expected.push(format!(r#"{{"id":"b{row:02}","price":null}}"#));
+    }
+    let (documents, warning) = csv_documents(&input);
+    assert_eq!(documents, expected);
+    for part in [
+        r#"line 3: "NA" in the column "price""#,
+        "stored as null",
+        &format!("this column: {}", spellings.len()),
+    ] {
+        assert!(warning.contains(part), "{warning}");
+    }
+}
+
+#[test]
+fn na_is_text_in_a_column_without_numbers() {
+    let (documents, warnings) = csv_documents("id,country,region,zip\na,NA,NA,NA\nb,DE,NA,01067\n");
+    assert_eq!(
+        documents[0],
+        r#"{"id":"a","country":"NA","region":"NA","zip":"NA"}"#
+    );
+    assert!(!warnings.contains("country"), "{warnings}");
+    // Only this column may be one of numbers that are all missing.
+    let unclear = r#"line 2: "NA" in the column "region" is no JSON number"#;
+    assert!(warnings.contains(unclear), "{warnings}");
 }
