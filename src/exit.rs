@@ -91,6 +91,13 @@ impl Failure {
         if let Some(message) = &self.message {
             crate::output::warn(format_args!("firn: {message}"));
         }
+        // A firewall can deny a connection with the same words, but no file is at fault then.
+        if !matches!(self.reason, Reason::Transient)
+            && let Some(message) = &self.message
+            && let Some(remedy) = firn_server::denied::remedy("this command", message)
+        {
+            crate::output::warn(format_args!("      {remedy}"));
+        }
         if let Some(advice) = &self.advice {
             crate::output::warn(format_args!("      {advice}"));
         }

@@ -197,7 +197,12 @@ pub(crate) fn temp_dir(prefix: &str) -> Result<TemporaryPath> {
             match std::fs::DirBuilder::new().mode(0o700).create(&path) {
                 Ok(()) => return Ok((path, ())),
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(e) => return Err(error_for(&path)(e)),
+                Err(e) => {
+                    let base = base.display();
+                    let message = format!("cannot create a temporary directory in {base}: {e}");
+                    let advice = "set TMPDIR to a writable directory with enough space";
+                    return Err(Failure::usage(message).advise(advice));
+                }
             }
         }
         Err(Failure::usage(format!(

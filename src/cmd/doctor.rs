@@ -137,8 +137,10 @@ fn sync_latency(env: &Env, dir: &Path) -> Finding {
     let micros = match measure_sync(env, dir, ROUNDS) {
         Ok(micros) => micros,
         Err(error) => {
-            return Finding::new(what, format!("failed: {error}"))
-                .advise(true, "the data directory must be writable");
+            let found = format!("failed: {error}");
+            let remedy = firn_server::denied::remedy("this command", &found);
+            let advice = remedy.unwrap_or_else(|| "the data directory must be writable".into());
+            return Finding::new(what, found).advise(true, advice);
         }
     };
     let (median, p99) = (micros[micros.len() / 2], micros[micros.len() * 99 / 100]);

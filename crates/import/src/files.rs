@@ -62,7 +62,8 @@ pub(crate) fn temporary_error(error: io::Error) -> Failure {
         "cannot write a temporary file in {}: {error}",
         dir.display()
     );
-    Failure::new(Cause::Refused, message).advise("set TMPDIR to a directory with enough space")
+    Failure::new(Cause::Refused, message)
+        .advise("set TMPDIR to a writable directory with enough space")
 }
 
 /// The paths in a directory, in name order.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`config`] | the table of settings; file, environment, flags |
 //! | [`credentials`] | secrets and users loaded from files |
+//! | [`denied`] | the remedy for a file that this user may not access |
 //! | [`cluster`] | the server's Raft node: identity, membership, discovery |
 //! | [`backup`] | continuous backups |
 //! | [`http`] | the HTTP front end: routes, headers, bodies |
@@ -20,9 +21,9 @@
 //! A request passes through `serve` -> `http` -> `firn_service` -> engine and back. Requests on a connection are
 //! independent of each other.
 //!
-//! Module order, bottom first (a module names only modules above it in this list): `blocking`, `drain`, `config`,
-//! `credentials`, `task_health`, `departures`, `offline`, `cluster`, `backup`, `telemetry`, `net`, `http`, `dialect`,
-//! `grpc`, `http2`, `resp`, `tasks`, `serve`.
+//! Module order, bottom first (a module names only modules above it in this list): `blocking`, `drain`, `denied`,
+//! `config`, `credentials`, `task_health`, `departures`, `offline`, `cluster`, `backup`, `telemetry`, `net`, `http`,
+//! `dialect`, `grpc`, `http2`, `resp`, `tasks`, `serve`.
 #![recursion_limit = "256"]
 #![deny(missing_docs)]
 
@@ -31,6 +32,7 @@ mod blocking;
 pub mod cluster;
 pub mod config;
 pub mod credentials;
+pub mod denied;
 mod departures;
 pub mod dialect;
 mod drain;

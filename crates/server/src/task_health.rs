@@ -28,6 +28,8 @@ use firn_replica::transport::BoxFuture;
 use parking_lot::Mutex;
 use tracing::Level;
 
+use crate::denied;
+
 /// The default time limit of a run.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
 /// A task that has been failing for this long is logged as an error. The rule `FirnTaskFailing` has the same threshold.
@@ -246,12 +248,12 @@ impl Task {
 
     /// Records a failed run.
     pub fn fail(&self, error: impl Display) {
-        self.report(TaskEvent::Failed(error.to_string()));
+        self.report(TaskEvent::Failed(denied::explain(error.to_string())));
     }
 
     /// Records a failed run that the caller has logged already.
     pub fn fail_logged(&self, error: impl Display) {
-        let event = TaskEvent::Failed(error.to_string());
+        let event = TaskEvent::Failed(denied::explain(error.to_string()));
         self.state.lock().apply(event, self.clock.monotonic());
     }
 

@@ -9,6 +9,7 @@ use http::header::{
 };
 use http::{HeaderValue, Response, StatusCode};
 
+use crate::denied;
 use crate::http::body::ReplyBody;
 use firn_api::code::Code;
 
@@ -42,6 +43,11 @@ pub(crate) fn body_of(error: &Error, path: &str) -> Problem {
     while !path.is_char_boundary(cut) {
         cut -= 1;
     }
+    let mut detail = error.detail.clone();
+    // The detail of a client's error may quote its input, which must not be taken for an error of the system.
+    if error.code.http_status() >= StatusCode::INTERNAL_SERVER_ERROR.as_u16() {
+        detail = denied::explain(detail);
+    }
     Problem {
         instance: path[..cut].into(),
         limit: error.limit,
@@ -50,7 +56,7 @@ pub(crate) fn body_of(error: &Error, path: &str) -> Problem {
         index: error.index.map(u64::from),
         oldest_version: error.oldest_version,
         retry_after_ms: error.retry_after_ms,
-        ..Problem::new(error.code, error.detail.clone())
+        ..Problem::new(error.code, detail)
     }
 }
 

@@ -5,6 +5,7 @@ use std::{fmt, io};
 use firn_cluster::FENCED;
 
 use crate::config::ConfigError;
+use crate::denied;
 
 /// Why a server failed to start, run or shut down cleanly.
 #[derive(Debug)]
@@ -46,6 +47,18 @@ impl fmt::Display for ServeError {
                     f,
                     "{setting}: {address} is in use; choose another with --{setting} (port 0 picks a \
                      free one)"
+                )
+            }
+            Self::Bind {
+                setting,
+                address,
+                cause,
+            } if cause.kind() == io::ErrorKind::PermissionDenied => {
+                write!(
+                    f,
+                    "{setting}: the user {} may not listen on {address}; choose a port from 1024 on with \
+                     --{setting}, or grant the server CAP_NET_BIND_SERVICE",
+                    denied::user()
                 )
             }
             Self::Bind {

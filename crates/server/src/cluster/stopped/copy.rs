@@ -137,7 +137,15 @@ impl NodeCopy {
             return Ok(None);
         }
         let scratch = ScratchDir::create(fs, &dir.join(SCRATCH))
-            .or_else(|_| ScratchDir::create(fs, &std::env::temp_dir().join(SCRATCH)))?;
+            .or_else(|_| ScratchDir::create(fs, &std::env::temp_dir().join(SCRATCH)))
+            .map_err(|mut error| {
+                let cause = &error.source;
+                let advice = format!(
+                    "{cause}; set TMPDIR to a writable directory with room for the node's data"
+                );
+                error.source = std::io::Error::new(cause.kind(), advice);
+                error
+            })?;
         let mut copy = Self {
             scratch,
             home: identity.map(|it| {
