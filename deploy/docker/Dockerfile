@@ -27,8 +27,10 @@ RUN echo 'firn:x:65532:' >> /etc/group \
  && echo 'firn:x:65532:65532::/var/lib/firn:/usr/sbin/nologin' >> /etc/passwd \
  && mkdir -p /var/lib/firn && chown 65532:65532 /var/lib/firn && chmod 0750 /var/lib/firn
 # Checkpoints are hard links to data files, so they must be on the same volume.
+# With --read-only, nothing but the volume can be written. TMPDIR is its root, which every existing volume has.
 ENV FIRN_DATA_DIR=/var/lib/firn/data \
     FIRN_CHECKPOINT_DIR=/var/lib/firn/checkpoints \
+    TMPDIR=/var/lib/firn \
     FIRN_HTTP=0.0.0.0:8080 \
     FIRN_RESP=0.0.0.0:6379 \
     FIRN_LOG_FORMAT=json

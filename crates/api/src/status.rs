@@ -21,6 +21,9 @@ pub struct StatusReply {
     /// The unfinished migrations from Redis. In a sharded store, only the nodes of shard 0 list them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub migrations: Vec<Migration>,
+    /// Whether the store is a clone: a separate copy of another store, as for a drill or for staging.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_clone: bool,
 }
 
 /// The health of a cluster, as one node sees it.

@@ -416,9 +416,8 @@ pub fn original_cluster(db: &Db) -> Result<Option<String>> {
 pub fn mark_as_clone(db: &Db) -> Result<()> {
     let own = read_identity(db, STORE)?.map(|(identity, _)| identity);
     let restored = read_identity(db, ORIGIN)?.map(|(origin, _)| origin.parent);
-    let Some(parent) = own.map(|it| it.id).or(restored) else {
-        return Ok(());
-    };
+    // A standalone store has no ID until its first backup, but its copy is a clone all the same.
+    let parent = own.map(|it| it.id).or(restored).unwrap_or(StoreId::UNKNOWN);
     if own.is_some() {
         reset(
             db,

@@ -67,6 +67,8 @@ pub struct Config {
     pub notes: Vec<String>,
     /// `data_dir`
     pub data_dir: PathBuf,
+    /// The `data_dir` of the configuration file, if `FIRN_DATA_DIR` has replaced it with another directory.
+    pub overridden_data_dir: Option<PathBuf>,
     /// `checkpoint_dir`; `None` means next to the data directory.
     pub checkpoint_dir: Option<PathBuf>,
     /// `http`: host and port.
@@ -232,6 +234,7 @@ impl Default for Config {
         Self {
             notes: Vec::new(),
             data_dir: "firn-data".into(),
+            overridden_data_dir: None,
             checkpoint_dir: None,
             http: "127.0.0.1:8080".into(),
             http_dialect: ListenerApi::default(),

@@ -1,14 +1,16 @@
 //! Periodic background tasks of a running server. They end when the server starts draining.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::status::TaskState;
+use firn_backup::records;
 use firn_replica::Node;
 use firn_replica::tasks;
 use firn_service::Core;
-use firn_service::error::Result;
+use firn_service::error::{Error, Result};
 use firn_service::redis::reclaim::Reclaimer;
 use firn_service::redis::search::Upkeep;
 use firn_service::store::expiry::EXPIRY_INTERVAL;
@@ -49,7 +51,7 @@ pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Ph
     let task = tasks.register(DISK_WATCH).periodic();
     task.spawn(|task| watch_disk(Arc::clone(frontend), phase.clone(), task));
     let task = tasks.register("migration_watch").periodic();
-    task.spawn(|task| watch_migrations(Arc::clone(frontend), phase.clone(), task));
+    task.spawn(|task| watch_origin(Arc::clone(frontend), phase.clone(), task));
     if let Some(cluster) = &frontend.cluster {
         let (departures, node) = (
             Arc::clone(&frontend.metrics.departures),
@@ -114,19 +116,34 @@ async fn pause(phase: &mut watch::Receiver<Phase>, duration: Duration) -> bool {
     }
 }
 
-/// Keeps the list of unfinished migrations up to date, for `INFO`, the metrics and the log.
-async fn watch_migrations(
-    frontend: Arc<HttpFrontend>,
-    mut phase: watch::Receiver<Phase>,
-    task: Task,
-) {
+/// Keeps track of where the data comes from, for requests that must not wait for the disk: the unfinished migrations,
+/// and whether the store is a clone.
+async fn watch_origin(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phase>, task: Task) {
     loop {
-        let refreshed = frontend.metrics.migrations.refresh().await;
-        record_run(&task, &frontend.core, &refreshed);
+        let migrations = frontend.metrics.migrations.refresh().await;
+        let clone = refresh_is_clone(&frontend).await;
+        record_run(&task, &frontend.core, &migrations.and(clone));
         if !pause(&mut phase, SECOND).await {
             return;
         }
     }
+}
+
+/// The answer changes while a server runs: a new node gets the record from its leader, and a takeover removes it.
+async fn refresh_is_clone(frontend: &HttpFrontend) -> Result<()> {
+    let store = frontend.core.store();
+    if store.system_namespace(records::NAMESPACE)?.is_none() {
+        return Ok(());
+    }
+    let core = frontend.core.clone();
+    let read = move || {
+        records::originals(&core.store().engine())
+            .map_err(|error| Error::new(Code::Internal, error.to_string()))
+    };
+    let originals = store.blocking(read).await?;
+    let is_clone = !originals.is_empty();
+    frontend.is_clone.store(is_clone, Ordering::Relaxed);
+    Ok(())
 }
 
 /// Measures the disk of a standalone server, and reports a disk that is slow or has stalled.

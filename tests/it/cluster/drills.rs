@@ -20,6 +20,35 @@ fn start(test_dir: &TestDir, name: &str, flags: &[&str]) -> Node {
 }
 
 #[test]
+fn the_status_of_a_clone_says_so() {
+    let test_dir = TestDir::new();
+    let mut original = start(&test_dir, "original", &["--init-cluster"]);
+    original.put("a", b"1");
+    original.stop();
+    firn(&test_dir, "cluster clone --data-dir original copied").ok();
+    original.start();
+    original.wait_until_ready();
+    firn(&test_dir, &format!("backup b --server {}", original.http)).ok();
+    firn(&test_dir, "restore b restored --clone").ok();
+
+    let founder = start(&test_dir, "copied", &["--init-cluster"]);
+    let joiner = start(&test_dir, "joiner", &["--join", &founder.http]);
+    let mut standalone = Node::standalone(&test_dir, "restored");
+    standalone.start_listening(&[]);
+    firn(&test_dir, "put a 1 --data-dir never-backed-up").ok();
+    firn(&test_dir, "cluster clone --data-dir never-backed-up plain").ok();
+    firn(&test_dir, "backup own-backups --data-dir plain").ok();
+    let mut plain = Node::standalone(&test_dir, "plain");
+    plain.start_listening(&[]);
+    for clone in [&founder, &joiner, &standalone, &plain] {
+        until("the status does not say that this is a clone", || {
+            (clone.json("/v1/status")["is_clone"] == true).then_some(())
+        });
+    }
+    assert_eq!(original.json("/v1/status").get("is_clone"), None);
+}
+
+#[test]
 #[ignore = "slow: cargo xtask test"]
 fn a_replacement_asks_again_at_its_start_and_fences_a_quorum_only_by_force() {
     let test_dir = TestDir::new();

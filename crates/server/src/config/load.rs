@@ -8,6 +8,8 @@ use crate::config::settings::SETTINGS;
 use crate::config::typed::{self, expand_home, unquote_variable};
 use crate::config::{Config, PASSWORD_VARIABLE, Password, RespMode, redis_options};
 
+const DATA_DIR: &str = "data_dir";
+
 /// Builds the configuration from a file, environment variables and flags.
 ///
 /// `env` may hold any variables. Those that start with `FIRN_` are settings, except the command's own (such as
@@ -34,6 +36,7 @@ pub fn load(
         let text = firn_api::text::decode_saved(&bytes).or_else(|e| refuse(&origin, e))?;
         file_settings = config.apply_toml(&origin, &text)?;
     }
+    let mut data_dir_of_file = config.data_dir.clone();
     // Sorted, so that the error reported first is deterministic.
     let mut env: BTreeMap<_, _> = env.into_iter().collect();
     let home = env.remove("HOME");
@@ -83,6 +86,12 @@ pub fn load(
     for path in optional.into_iter().flatten().chain([&mut config.data_dir]) {
         expand_home(path, home.as_deref());
     }
+    expand_home(&mut data_dir_of_file, home.as_deref());
+    let is_in_file = file_settings.iter().any(|key| key == DATA_DIR);
+    let has_flag = flags.iter().any(|(key, _)| key == DATA_DIR);
+    if is_in_file && !has_flag && resolved(&data_dir_of_file) != resolved(&config.data_dir) {
+        config.overridden_data_dir = Some(data_dir_of_file);
+    }
     if let Some(to) = config.backup.to.as_mut().filter(|to| !to.contains("://")) {
         let mut path = PathBuf::from(&*to);
         expand_home(&mut path, home.as_deref());
@@ -94,6 +103,19 @@ pub fn load(
         config.notes.push(note.into());
     }
     Ok(config)
+}
+
+/// An absolute path without symbolic links, so that two spellings of one directory are equal. It need not exist yet.
+fn resolved(path: &Path) -> PathBuf {
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    for ancestor in absolute.ancestors() {
+        if let Ok(existing) = ancestor.canonicalize()
+            && let Ok(missing) = absolute.strip_prefix(ancestor)
+        {
+            return existing.join(missing);
+        }
+    }
+    absolute
 }
 
 /// Returns what to use in place of an option of `redis-server`, as the end of an error message.

@@ -79,6 +79,7 @@ impl Loopback {
             allowed_origins: AllowedOrigins::default(),
             has_open_metrics: true,
             is_encrypted: false,
+            is_clone: false.into(),
             started: env.clock.monotonic(),
         });
         let frontend = Arc::new(RequestHandler::new(&frontend, Caller::UNRESTRICTED));

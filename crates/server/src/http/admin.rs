@@ -1,5 +1,7 @@
 //! Namespaces and administration over HTTP.
 
+use std::sync::atomic::Ordering;
+
 use firn_api::code::Code;
 use firn_api::compactions::CompactionsReply;
 use firn_api::http::{CheckpointBody, CheckpointReply, NamespacesReply, Object};
@@ -201,6 +203,7 @@ pub(crate) async fn status(frontend: &RequestHandler, query: Option<&str>) -> Re
     }
     let migrations = &frontend.metrics.migrations;
     status.migrations = migrations.visible_to(frontend.service.caller());
+    status.is_clone = frontend.is_clone.load(Ordering::Relaxed);
     status.tasks = frontend.metrics.tasks.check();
     if frontend
         .service

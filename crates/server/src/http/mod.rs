@@ -41,6 +41,7 @@ pub(crate) mod write_headers;
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -85,6 +86,8 @@ pub struct HttpFrontend {
     pub(crate) has_open_metrics: bool,
     /// Clients reach this server and the other nodes over HTTPS.
     pub(crate) is_encrypted: bool,
+    /// Whether the store is a clone. A task reads that, because the status must not wait for the disk.
+    pub(crate) is_clone: AtomicBool,
     pub(crate) started: Duration,
 }
 

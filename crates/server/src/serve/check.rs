@@ -40,6 +40,7 @@ fn refuse(setting: &str, detail: impl ToString) -> ConfigError {
 pub fn check(config: &Config) -> Result<Vec<String>, ConfigError> {
     let env = Env::os(1);
     let mut notes = check_addresses(config)?;
+    new_node::check_overridden_data_dir(&env, config)?;
     check_bootstrap(&*env.fs, config)?;
     check_dialects(config)?;
     credentials::check(config)?;

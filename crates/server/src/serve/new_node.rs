@@ -43,16 +43,20 @@ const DISK_TEST_BYTES: usize = 64 << 10;
 /// How often a waiting node looks for evidence to save.
 const EVIDENCE_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Whether `dir` holds a standalone database or the data of a node.
+fn is_database(fs: &dyn Fs, dir: &Path) -> Result<bool, String> {
+    if firn_engine::directory::is_node(fs, dir).map_err(|error| error.to_string())? {
+        return Ok(true);
+    }
+    fs.exists(&dir.join(CURRENT))
+        .map_err(|error| error.to_string())
+}
+
 /// Refuses to create a database in the target of a restore that is unfinished or has several shards. The new database
 /// would be empty, and take writes in place of the restored store.
 fn check_restore_target(fs: &dyn Fs, dir: &Path) -> Result<(), String> {
     let failed = |error: firn_io::Error| error.to_string();
-    let is_database = |dir: &Path| -> Result<bool, String> {
-        let is_node =
-            firn_engine::directory::is_node(fs, dir).map_err(|error| error.to_string())?;
-        Ok(is_node || fs.exists(&dir.join(CURRENT)).map_err(failed)?)
-    };
-    if !fs.exists(dir).map_err(failed)? || is_database(dir)? {
+    if !fs.exists(dir).map_err(failed)? || is_database(fs, dir)? {
         return Ok(());
     }
     let shown = dir.display();
@@ -66,7 +70,7 @@ fn check_restore_target(fs: &dyn Fs, dir: &Path) -> Result<(), String> {
     for entry in entries.iter().filter(|entry| entry.is_dir) {
         let number = entry.name.strip_prefix("shard-");
         if number.is_some_and(|number| number.parse::<u16>().is_ok())
-            && is_database(&dir.join(&entry.name))?
+            && is_database(fs, &dir.join(&entry.name))?
         {
             return Err(format!(
                 "{shown} holds the shards of a sharded store, such as {}, and no database of its own: start each \
@@ -103,6 +107,33 @@ pub(super) fn check_data_dir(env: &Env, dir: &Path) -> Result<(), ServeError> {
         tracing::warn!("{warning}");
     }
     Ok(())
+}
+
+/// Refuses to create a store in `FIRN_DATA_DIR` while the configuration file names another directory.
+///
+/// The image and the systemd unit set that variable, so the operator may not know of it. The data would then miss the
+/// volume that the file names, and the next container would start empty. A store that exists already keeps opening.
+pub(super) fn check_overridden_data_dir(env: &Env, config: &Config) -> Result<(), ConfigError> {
+    let Some(of_file) = &config.overridden_data_dir else {
+        return Ok(());
+    };
+    let dir = &config.data_dir;
+    // Whoever opens the directory next reports why it cannot be read.
+    let has_identity = !matches!(Identity::read(env, dir), Ok(None));
+    if has_identity || is_database(&*env.fs, dir).unwrap_or(true) {
+        return Ok(());
+    }
+    let of_file = of_file.display();
+    let dir = dir.display();
+    Err(ConfigError {
+        origin: "data_dir".into(),
+        detail: format!(
+            "the configuration file says {of_file}, but FIRN_DATA_DIR overrides that with {dir}, which holds no store. \
+             Nothing was created. The container image and the systemd unit set that variable. To use {of_file}, set \
+             FIRN_DATA_DIR to it, and FIRN_CHECKPOINT_DIR to a directory on the same volume. To use {dir}, remove \
+             data_dir from the file"
+        ),
+    })
 }
 
 /// Fails for a node of a larger cluster that may bootstrap, and has no other node to ask first. If it loses its volume

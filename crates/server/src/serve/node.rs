@@ -220,6 +220,7 @@ pub fn prepare_node(config: &Config) -> Result<Identity, ServeError> {
         }
     }
     let env = os_env(config);
+    new_node::check_overridden_data_dir(&env, config).map_err(ServeError::Config)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;

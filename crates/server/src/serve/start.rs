@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -40,7 +41,7 @@ use crate::serve::node::{
     certificates, check_standalone, engine_options, fit_to_machine, os_env, settle_standalone,
     shard_data_warning, start_node,
 };
-use crate::serve::{Server, join};
+use crate::serve::{Server, join, new_node};
 use crate::task_health::TaskHealth;
 use crate::tasks::{self, record_run};
 use crate::telemetry::data_disk::DataDisk;
@@ -87,6 +88,7 @@ impl Server {
         mut config: Config,
         network_builder: &dyn NetworkBuilder,
     ) -> Result<Self, ServeError> {
+        new_node::check_overridden_data_dir(&env, &config).map_err(ServeError::Config)?;
         config.connections = max_connections(config.connections, env.fs.most_open_files());
         let http_socket = bind_socket("http", &config.http, &config).await?;
         let mut sockets = Vec::new();
@@ -324,6 +326,7 @@ async fn open_store(
         allowed_origins: AllowedOrigins::of(&config.cors_origins).with_hosts_of(config),
         has_open_metrics: config.metrics_open,
         is_encrypted: tls.is_some(),
+        is_clone: AtomicBool::new(false),
         started: env.clock.monotonic(),
     });
     Ok((frontend, dir_guard))
