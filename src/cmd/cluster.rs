@@ -262,16 +262,22 @@ struct Resolved {
     label: String,
 }
 
-/// Looks up an address in the leader's list of members.
+/// Looks up a member, so that messages give both its ID and its address. IDs follow the order of joining, so node 4
+/// need not be on the fourth host.
 fn resolve(member: &MemberArgs, name: &NodeName) -> Result<Resolved> {
+    let client = member.tls.connect(&store::server(member.server.as_ref()))?;
+    let status = client.cluster()?;
     match name {
-        NodeName::Id(id) => Ok(Resolved {
-            id: *id,
-            label: format!("node {id}"),
-        }),
+        NodeName::Id(id) => {
+            // This node may lag, so the leader decides about an ID that is not listed.
+            let label = match status.members.iter().find(|it| it.node == *id) {
+                Some(found) => node_name::describe(found),
+                None => format!("node {id} (not a known member)"),
+            };
+            Ok(Resolved { id: *id, label })
+        }
         NodeName::Address(address) => {
-            let client = member.tls.connect(&store::server(member.server.as_ref()))?;
-            let members = leader_view(member, client.cluster()?).members;
+            let members = leader_view(member, status).members;
             let found = node_name::find(&members, address)?;
             Ok(Resolved {
                 id: found.node,

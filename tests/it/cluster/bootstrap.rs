@@ -121,3 +121,26 @@ fn a_removed_node_reports_its_removal() {
     test_dir.run(&remove).ok();
     nodes[2].wait_for_readyz_text("was removed from the cluster");
 }
+
+#[test]
+fn no_node_of_a_new_cluster_warns_about_its_format() {
+    let test_dir = TestDir::new();
+    for mut node in firn_testkit::process::start_three_nodes(&test_dir) {
+        node.stop();
+        let log = node.log_text();
+        assert!(!log.contains("format version"), "{log}");
+    }
+}
+
+#[test]
+fn the_removal_of_an_id_names_its_address_before_it_asks() {
+    let test_dir = TestDir::new();
+    let mut node = Node::new(&test_dir, "node");
+    node.flags(&["--init-cluster"]);
+    node.start();
+    node.wait_until_ready();
+    let remove = |id| test_dir.run(&["cluster", "remove", id, "--server", &node.http]);
+    let question = format!("this removes node 1 ({}) permanently", node.peer);
+    remove("1").says(2, &question);
+    remove("4").says(2, "node 4 (not a known member)");
+}
