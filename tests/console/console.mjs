@@ -4,7 +4,7 @@
 
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { data, expect, isReady, newPage, port, run, serve, step, until } from './harness.mjs';
+import { data, expect, firn, isReady, newPage, port, run, serve, step, until } from './harness.mjs';
 
 async function fill(url, headers) {
   const put = (key, value) => fetch(`${url}/v1/keys/${key}`, { method: 'PUT', body: value, headers });
@@ -62,6 +62,19 @@ await run(async () => {
     await page.getByLabel('Expires in').fill('2h');
     await page.getByRole('button', { name: 'Save' }).click();
     await until('the new value', async () => /"id": "changed"/.test(await text()) && /expires in/.test(await text()));
+  });
+  await step(page, 'save a string by keyboard', async () => {
+    for (const keys of ['Control+Enter', 'Meta+Enter']) {
+      await page.getByRole('button', { name: 'Edit' }).click();
+      await page.getByLabel('Value', { exact: true }).last().fill('saved by');
+      await page.keyboard.press('Enter');
+      await page.keyboard.type(keys);
+      await page.screenshot({ path: 'the-editor-of-a-string.png' });
+      await page.keyboard.press(keys);
+      await page.getByRole('button', { name: 'Edit' }).waitFor();
+      const now = await (await fetch(`${alone.url}/v1/keys/order:07771`, { headers })).text();
+      expect(now === `saved by\n${keys}`, `the value is ${now}`);
+    }
   });
   await step(page, 'a conflict', async () => {
     await page.getByRole('button', { name: 'Edit' }).click();
@@ -146,6 +159,20 @@ await run(async () => {
     expect(!(await text()).includes('All checks pass'), 'the page says that all is well');
     await page.screenshot({ path: 'a-failing-task-whole.png', fullPage: true });
   });
+  await step(page, 'a clone', async () => {
+    const badge = page.locator('header').getByText('clone', { exact: true });
+    expect(!(await badge.isVisible()), 'an original is called a clone');
+    firn('put', 'k', 'v', '--data-dir', join(data, 'original'));
+    firn('cluster', 'clone', '--data-dir', join(data, 'original'), join(data, 'clone'));
+    const server = await serve('clone');
+    await isReady(server);
+    await page.goto(`${server.url}/ui`);
+    await until('the badge', () => badge.isVisible());
+    expect((await page.title()) === 'FirnDB (clone)', 'the tab does not say so');
+    await page.screenshot({ path: 'a-clone-phone.png' });
+    await page.emulateMedia({ colorScheme: 'light' });
+    await page.setViewportSize({ width: 1200, height: 800 });
+  });
   expect(broken.length === 0, `the script failed: ${broken}`);
   await page.close();
 
@@ -184,6 +211,15 @@ await run(async () => {
       health: (text) => /All checks pass/.test(text) && /mean [1-9]/.test(text) && /Raft log\s+[1-9]/.test(text) && /resident [1-9]/.test(text) && /free [1-9]/.test(text),
       cluster: (text) => text.match(/● live/g)?.length === 3 && text.match(/\t\d+\.\d+\.\d+\t/g)?.length === 3,
     }).finally(() => clearInterval(writes));
+  });
+  await step(watcher, 'a removal names the address', async () => {
+    await watcher.goto(`${nodes[2].url}/ui#/cluster`);
+    const { node, http } = (await cluster()).members.at(-1);
+    await watcher.getByRole('button', { name: 'Remove' }).last().click();
+    const asked = await shown('#dialog');
+    await watcher.screenshot({ path: 'the-question-before-a-removal.png' });
+    await watcher.keyboard.press('Escape');
+    expect(asked.includes(`node ${node} (${http})`), asked);
   });
   await step(watcher, 'values on touch', async () => {
     await watcher.goto(`${nodes[2].url}/ui#/health`);

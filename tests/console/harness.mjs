@@ -1,6 +1,6 @@
 // What the console's tests share: servers, the browser, and steps that leave a screenshot.
 
-import { spawn } from 'node:child_process';
+import { execFileSync, spawn } from 'node:child_process';
 import { mkdtempSync, rmSync } from 'node:fs';
 import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
@@ -18,6 +18,8 @@ export const port = () => new Promise((resolve) => {
     server.close(() => resolve(free));
   });
 });
+
+export const firn = (...words) => execFileSync(binary, words);
 
 export async function serve(name, ...flags) {
   const http = await port();

@@ -120,6 +120,12 @@ async function look() {
   if (!isKnown) showBanner([]);
 }
 
+// A clone has the keys and the users of its original, so nothing else tells their tabs apart.
+function showClone(isClone) {
+  document.getElementById('clone').hidden = !isClone;
+  document.title = isClone ? 'FirnDB (clone)' : 'FirnDB';
+}
+
 function showBanner(problems) {
   const banner = document.getElementById('banner');
   const lines = problems.map(({ text, kind }) => make('p', { class: `note ${kind}` }, text));
@@ -128,6 +134,7 @@ function showBanner(problems) {
 }
 
 addEventListener('status', (event) => showBanner(problemsOf(event.detail)));
+addEventListener('status', (event) => showClone(event.detail.is_clone));
 addEventListener('hashchange', (event) => (event.isTrusted && data.followLink()) || show());
 // The fragment holds the page and the key, so this link must not replace it.
 document.querySelector('.skip').addEventListener('click', (event) => {

@@ -18,10 +18,10 @@ function changesOf(member, state, isStandby) {
   return member.role === 'leader' ? ['demote'] : ['transfer', 'demote', 'remove'];
 }
 
-async function change(name, node, again) {
+async function change(name, { node, http, peer }, again) {
   const { text, ask, kind, typed } = CHANGES[name];
   const number = make('input', { 'aria-label': 'Node ID', inputmode: 'numeric', size: '6' });
-  const content = [make('p', {}, ask(node)), typed && make('label', {}, 'Type the node ID to confirm', number)].filter(Boolean);
+  const content = [make('p', {}, ask(`${node} (${http || peer})`)), typed && make('label', {}, 'Type the node ID to confirm', number)].filter(Boolean);
   const answer = await question(text, content, [{ text, value: true, kind: kind || 'main' }]);
   if (!answer) return;
   if (typed && number.value.trim() !== String(node)) {
@@ -55,7 +55,7 @@ function page(cluster, health, events, again) {
       version || (state === 'live' ? 'older release' : '–'),
       make('span', { class: lag > 1000 ? 'warn' : null }, lag == null ? '–' : count(lag)),
       heard,
-      make('span', { class: 'bar' }, changesOf(member, state, standby).map((name) => button(CHANGES[name].text, () => change(name, member.node, again), { class: CHANGES[name].kind }))),
+      make('span', { class: 'bar' }, changesOf(member, state, standby).map((name) => button(CHANGES[name].text, () => change(name, member, again), { class: CHANGES[name].kind }))),
     ];
   });
   const knows = cluster.members.map((member) => member.knows_level || 0);

@@ -5,6 +5,7 @@ import { EMPTY, encode, percentEncode, preview, readable, textOf } from './bytes
 import { createKey } from './create.js';
 import { Elements } from './elements.js';
 import { changeTtl } from './expiry.js';
+import { form as editor } from './forms.js';
 import { Glob } from './glob.js';
 import { groupsView } from './groups.js';
 import { KeyList } from './keylist.js';
@@ -199,10 +200,11 @@ class Pane {
     const { key } = this;
     const area = make('textarea', { 'aria-label': 'Value', spellcheck: 'false', value: (found.isDocument && jsonOf(text)) || text });
     const expiry = make('input', { value: found.expires ? 'unchanged' : 'never', size: '10', list: 'expiries' });
-    this.fill(...this.head(['Saving fails if another client has changed the key since you opened it.']), area,
-      make('div', { class: 'bar' }, make('label', {}, 'Expires in', expiry), make('span', { class: 'faint' }, '30s, 5m, 2h, 7d, never'),
-        button('Save', () => this.save(key, found, encode(area.value.replaceAll('\n', ends)), expiry.value), { class: 'main' }),
-        button('Cancel', () => this.value(found))));
+    const expiryBar = make('div', { class: 'bar' }, make('label', {}, 'Expires in', expiry), make('span', { class: 'faint' }, '30s, 5m, 2h, 7d, never'));
+    const save = () => this.save(key, found, encode(area.value.replaceAll('\n', ends)), expiry.value);
+    // `save` shows its own result.
+    const close = (isDone) => isDone || this.value(found);
+    this.fill(...this.head(['Saving fails if another client has changed the key since you opened it.']), editor([area, expiryBar], 'Save', save, close));
     area.focus();
   }
 

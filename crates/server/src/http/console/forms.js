@@ -28,7 +28,7 @@ export function bytesInput(label, bytes = EMPTY, rows = 1) {
   const area = make('textarea', { 'aria-label': label, rows, spellcheck: 'false', autocapitalize: 'off' });
   area.value = plain ?? toEscaped(bytes);
   area.onkeydown = (event) => {
-    if (event.key !== 'Enter' || event.shiftKey || event.isComposing || (rows > 1 && !event.ctrlKey)) return;
+    if (event.key !== 'Enter' || event.shiftKey || event.isComposing || rows > 1) return;
     event.preventDefault();
     area.form?.requestSubmit();
   };
@@ -41,6 +41,7 @@ export function bytesInput(label, bytes = EMPTY, rows = 1) {
 
 /**
  * A form that runs `submit` once at a time and shows its error. `close` is called after success, or on Cancel.
+ * Ctrl+Enter and Cmd+Enter submit it from any control.
  * @param {(Node | false | null)[]} content
  * @param {string} action The text of the submit button.
  * @param {() => Promise<unknown>} submit
@@ -64,12 +65,18 @@ export function form(content, action, submit, close, kind = 'main') {
     isBusy = false;
   };
   const onkeydown = (/** @type {KeyboardEvent} */ event) => {
-    if (event.key !== 'Escape') return;
-    event.preventDefault();
-    close(false);
+    if (event.key === 'Escape') {
+      event.preventDefault();
+      close(false);
+    } else if (event.key === 'Enter' && (event.ctrlKey || event.metaKey) && !event.defaultPrevented) {
+      event.preventDefault();
+      node.requestSubmit();
+    }
   };
-  return make('form', { class: 'editor', onsubmit, onkeydown }, content, problem, make('div', { class: 'bar' },
+  /** @type {HTMLFormElement} */
+  const node = make('form', { class: 'editor', onsubmit, onkeydown }, content, problem, make('div', { class: 'bar' },
     make('button', { type: 'submit', class: kind }, action), button('Cancel', () => close(false))));
+  return node;
 }
 
 /**
