@@ -4,36 +4,30 @@
 #
 #   deploy/check.sh [BINARY]          default: target/release/firn
 #
-# Needs Docker and Docker Compose, curl, and these ports of the machine free: 8081 to 8085, 6381 to 6385,
-# and 9090 if Prometheus is installed (it need not be). Settings, from the environment:
-#
-#   BASE       the image that ours is based on; default: that of the Dockerfile. Without a registry:
-#              debootstrap --variant=minbase trixie root && tar -C root -c . | docker import - firn-base
-#   COMPOSE    the command; default: docker compose, or docker-compose
+# `cargo xtask compose` installs what this needs, and runs it. It runs under podman, as root, in the namespaces of
+# tests/podman.sh.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
 binary=${1:-$here/../target/release/firn}
-project=firn-check-$$
+[ -n "${PODMAN_RUN_FLAGS:-}" ] || exec "$here/../tests/podman.sh" "$0" "$binary"
+project=firn
 scratch=$(mktemp -d)
 prometheus=
-export FIRN_IMAGE=$project
+export FIRN_IMAGE=localhost/$project
 
 say() { printf '%s  %s\n' "$(date +%T)" "$*"; }
 fail() { say "FAILED: $*"; exit 1; }
 
-if [ -z "${COMPOSE:-}" ]; then
-    if docker compose version >/dev/null 2>&1; then COMPOSE="docker compose"; else COMPOSE=docker-compose; fi
-fi
-compose() { $COMPOSE -p "$project" -f "$here/compose/compose.yaml" "$@"; }
+compose() { podman-compose --podman-run-args="$PODMAN_RUN_FLAGS" -p "$project" -f "$here/compose/compose.yaml" "$@"; }
+container() { echo "${project}_node$1_1"; }
+# shellcheck disable=SC2086 # The variable holds several flags.
+run_once() { podman run --rm --network none --no-healthcheck $PODMAN_RUN_FLAGS "$@"; }
 
 finish() {
     status=$?
     trap - EXIT INT TERM
-    if [ -n "$prometheus" ]; then kill "$prometheus" 2>/dev/null || true; wait "$prometheus" 2>/dev/null || true; fi
-    [ $status -eq 0 ] || compose logs --tail=30 2>/dev/null || true
-    compose down -v --remove-orphans >/dev/null 2>&1 || true
-    docker rmi "$project" >/dev/null 2>&1 || true
+    [ $status -eq 0 ] || for n in 1 2 3 4 5; do podman logs --tail=30 "$(container $n)" || true; done
     rm -rf "$scratch"
     exit $status
 }
@@ -61,18 +55,36 @@ voters() {
         | grep -o '"role":"\(leader\|voter\)"' | wc -l
 }
 is_cluster_of() { [ "$(voters 1)" = "$1" ]; }
-healthy() { [ "$(docker inspect -f '{{.State.Health.Status}}' "$(compose ps -q "node$1")")" = healthy ]; }
+# Without systemd, podman has no timer for the image's health check.
+healthy() { podman healthcheck run "$(container "$1")" > /dev/null; }
+has_file() { curl -sf --max-time 120 "$(url "$1")/v1/keys/file" | cmp -s - "$scratch/file"; }
+# refuses TEXT FLAGS...: whether a server with these flags of podman exits, and says the text.
+refuses() {
+    text=$1
+    shift
+    ! run_once --timeout 120 -e FIRN_INSECURE=true "$@" "$FIRN_IMAGE" > "$scratch/refusal" 2>&1 \
+        && grep -q "$text" "$scratch/refusal"
+}
 
 say "image"
 cp "$here/docker/Dockerfile" "$scratch/"
 cp "$binary" "$scratch/firn"
-docker build -q --target local ${BASE:+--build-arg BASE="$BASE"} -t "$project" "$scratch" > "$scratch/build.log" 2>&1 \
-    || { cat "$scratch/build.log"; fail "the image is not built"; }
-[ "$(docker run --rm --entrypoint /usr/bin/id "$project" -u)" = 65532 ] || fail "it runs as somebody else"
-docker run --rm --entrypoint /bin/sh "$project" -c '[ -n "$(ls -A /etc/ssl/certs)" ]' || fail "it has no CA certificates"
+podman build -q --format docker --target local --build-arg BASE=localhost/base -t "$FIRN_IMAGE" "$scratch" \
+    > "$scratch/build.log" 2>&1 || { cat "$scratch/build.log"; fail "the image is not built"; }
+[ "$(run_once --entrypoint /usr/bin/id "$FIRN_IMAGE" -u)" = 65532 ] || fail "it runs as somebody else"
+run_once --entrypoint /bin/sh "$FIRN_IMAGE" -c '[ -n "$(ls -A /etc/ssl/certs)" ]' || fail "it has no CA certificates"
+
+say "mistakes with volumes"
+echo 'data_dir = "/data"' > "$scratch/firn.toml"
+chmod 0644 "$scratch/firn.toml"
+refuses 'Nothing was created' -v "$scratch/firn.toml:/etc/firn.toml:ro" -e FIRN_CONFIG=/etc/firn.toml \
+    || fail "the data_dir of a file is ignored: $(cat "$scratch/refusal")"
+mkdir -m 0755 "$scratch/of-root"
+refuses 'runs as the user firn (UID 65532' -v "$scratch/of-root:/var/lib/firn" \
+    || fail "a volume of root is not explained: $(cat "$scratch/refusal")"
 
 say "five nodes"
-compose up -d node1 node2 node3 node4 node5 > "$scratch/up.log" 2>&1 || { cat "$scratch/up.log"; fail "the nodes do not start"; }
+compose up -d --no-build node1 node2 node3 node4 node5 > "$scratch/up.log" 2>&1 || { cat "$scratch/up.log"; fail "the nodes do not start"; }
 until_so "no cluster of five voters within 120 s" 120 is_cluster_of 5
 for n in 1 2 3 4 5; do until_so "node$n is not ready" 60 ready $n; done
 say "five voters, all ready"
@@ -97,7 +109,19 @@ done
 sees 'sum(up{job="firn"})' 5
 sees 'sum(firn_raft_ready)' 5
 sees 'sum(firn_raft_is_leader)' 1
-for n in 1 2 3 4 5; do until_so "node$n is not healthy, says Docker" 30 healthy $n; done
+for n in 1 2 3 4 5; do until_so "node$n is not healthy, says podman" 30 healthy $n; done
+
+say "a file of 31 MiB"
+head -c 31M /dev/urandom > "$scratch/file"
+curl -sS --fail-with-body --max-time 120 -T "$scratch/file" "$(url 2)/v1/keys/file" || fail "the file was not written"
+for n in 1 2 3 4 5; do has_file $n || fail "node$n returns another file"; done
+
+say "keys are restored in a read-only container"
+inside() { podman exec "$(container 1)" "$@"; }
+if inside mkdir /tmp/probe 2> /dev/null; then fail "the container can write to /tmp"; fi
+inside firn backup backups --quiet --server 127.0.0.1:8080 || fail "no backup"
+inside firn restore backups --prefix k1 --ns rescued --quiet --server 127.0.0.1:8080 || fail "no restore"
+[ "$(inside firn get k1 --ns rescued --server 127.0.0.1:8080)" = "value 1" ] || fail "k1 was not restored"
 
 # Numbers are given in the order of joining: which container leads, its own page says.
 leads() { curl -s --max-time 5 "$(url "$1")/metrics" | grep -q '^firn_raft_is_leader 1$'; }
@@ -107,19 +131,21 @@ for n in 1 2 3 4 5; do if leads $n; then leader=$n; fi; done
 other=$((leader % 5 + 1))
 say "node$leader leads; it is killed"
 begin=$(date +%s%N)
-compose kill "node$leader" >/dev/null 2>&1
+podman kill "$(container "$leader")" >/dev/null
 until_so "no write within 30 s after the leader was killed" 30 put "$other" after "still here"
 took=$((($(date +%s%N) - begin) / 1000000))
 say "written again $took ms after that"
 for i in $(seq 1 100); do
     [ "$(get "$other" "k$i")" = "value $i" ] || fail "k$i is lost"
 done
+has_file "$other" || fail "the file is lost"
 sees 'sum(up{job="firn"})' 4
 sees 'sum(firn_raft_is_leader)' 1
 
 say "it comes back"
-compose start "node$leader" >/dev/null 2>&1
+podman start "$(container "$leader")" >/dev/null 2>&1
 until_so "node$leader is not ready again" 60 ready "$leader"
 [ "$(get "$leader" after)" = "still here" ] || fail "it lacks what was written meanwhile"
+has_file "$leader" || fail "it lacks the file"
 sees 'sum(firn_raft_ready)' 5
 say "ok: term $(field "$leader" term), leader $(field "$leader" leader)"

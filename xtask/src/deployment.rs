@@ -1,4 +1,4 @@
-//! Tests of the Helm chart and of the alerts, against the real programs that use them. Each takes minutes.
+//! Tests of the Helm chart, the compose file and the alerts, against the real programs that use them.
 
 use std::path::PathBuf;
 
@@ -51,6 +51,19 @@ pub(crate) fn alerts(args: &[&str]) -> Result {
         )?;
     }
     Ok(())
+}
+
+/// `cargo xtask compose`.
+pub(crate) fn compose(args: &[&str]) -> Result {
+    let firn = binary("compose", args)?;
+    let podman = "podman podman-compose aardvark-dns netavark iptables";
+    tools::install_from_debian("podman-compose", podman)?;
+    for program in ["catatonit", "curl", "runc"] {
+        tools::install_from_debian(program, program)?;
+    }
+    tools::install_from_debian("ip", "iproute2")?;
+    let tools = tools::unpack_from_debian("prometheus", &["prometheus"])?;
+    run("compose", tools.command("deploy/check.sh").arg(&firn))
 }
 
 /// The `firn` that `args` names, or else a debug build.

@@ -152,6 +152,8 @@ Deployment (need root and python3; missing programs are installed with micromamb
   kubernetes [BINARY]
                   Check the Helm chart with a real API server, and run its pods as processes
   alerts [BINARY] Run the alerts and the dashboard's queries in a real Prometheus
+  compose [BINARY]
+                  Run the image and the five nodes of the compose file under podman, and kill their leader
 
 Other:
   bench [PART...] [--quick] [--binary FILE ...]
@@ -204,6 +206,7 @@ const COMMANDS: &[(&str, Task)] = &[
     ("clients", clients::clients),
     ("cluster", long_tests::cluster),
     ("compat", compat::check),
+    ("compose", deployment::compose),
     ("crash", |args| long_tests::CRASH.run(args)),
     ("docs", |_| docs()),
     ("failover", clients::failover),

@@ -98,7 +98,7 @@ pub(super) const CHECKS: &[Check] = &[
     servers("compat", "xtask compat --only cluster").sizes("--short", "").needs(&[History]),
     servers("client-examples", "tests/clients/examples.sh FIRN")
         .needs(&[PYTHON, NODE, Programs("go mvn dotnet"), Internet("the registries of Go, Maven and NuGet")]),
-    servers("compose", "deploy/check.sh FIRN").needs(&[Programs("docker"), Internet("a base image for Docker")]),
+    servers("compose", "xtask compose FIRN").needs(&[Root, Namespace, APT]),
 
     alone("console", "tests/console/run.sh FIRN").needs(&[Namespace, NODE, Programs("chromium")]),
     alone("balance", "xtask workloads balance FIRN").sizes("256 30", ""),
