@@ -4,6 +4,7 @@
 mod burst;
 mod mirror;
 mod slow;
+mod stale;
 mod transactions;
 
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //! A request opens a connection only if none is idle, and owns it until its response is read to the end. Dropping it
 //! earlier closes it. So an address has no more connections than it had concurrent requests. hyper's own pool cannot
 //! promise that: it connects while it waits for an idle connection.
+//!
+//! After a restart of the server's machine, all idle connections look open, and each fails at its next use. Finding
+//! that out one by one would use up a call's attempts. So a connection that breaks takes the idle ones with it.
 
 use std::collections::BTreeMap;
 use std::error::Error as StdError;
@@ -71,7 +74,10 @@ impl Pool {
                 // The server may have closed an idle connection.
                 Err(mut failed) => match failed.take_message() {
                     Some(unsent) => request = unsent,
-                    None => return Err(send_error(base, failed)),
+                    None => {
+                        locked(&stack).clear();
+                        return Err(send_error(base, failed));
+                    }
                 },
             }
         }
@@ -158,7 +164,7 @@ impl Body {
     /// Returns the next piece, or `None` at the end. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         if let Some(frame) = self.incoming.frame().await {
-            let frame = frame.map_err(|error| Error::new(ErrorKind::Unknown, chain(&error)))?;
+            let frame = frame.map_err(|error| self.fail(ErrorKind::Unknown, &chain(&error)))?;
             return Ok(Some(frame.into_data().unwrap_or_default()));
         }
         if let Some(connection) = self.connection.take() {
@@ -169,15 +175,20 @@ impl Body {
 
     /// Reads all of it. Fails if nothing arrives for `silence_limit`.
     pub(super) async fn read(mut self, silence_limit: Duration) -> Result<Bytes> {
-        let stalled = |_| Error::new(ErrorKind::Deadline, "the response stopped midway");
         let mut bytes = Vec::new();
         while let Some(piece) = timeout(silence_limit, self.next())
             .await
-            .map_err(stalled)??
+            .map_err(|_| self.fail(ErrorKind::Deadline, "the response stopped midway"))??
         {
             bytes.extend_from_slice(&piece);
         }
         Ok(bytes.into())
+    }
+
+    /// Closes the idle connections to the same address, and returns the error.
+    fn fail(&self, kind: ErrorKind, detail: &str) -> Error {
+        locked(&self.stack).clear();
+        Error::new(kind, detail)
     }
 }
 

@@ -283,8 +283,10 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    fn deadline_error(&self) -> AttemptError {
+    /// Ends an attempt at the deadline. The idle connections may be as silent as its own, so they are closed.
+    fn time_out(&self) -> AttemptError {
         let base = self.transport.shared.addresses.base(self.address);
+        self.transport.shared.pool.close_idle(base);
         timeout_error(base, self.transport.settings.deadline).into()
     }
 
@@ -443,7 +445,7 @@ impl Transport {
                 Box::pin(self.call_once(&attempts.call, plan)),
             )
             .await;
-            match outcome.unwrap_or_else(|_| Err(attempts.deadline_error())) {
+            match outcome.unwrap_or_else(|_| Err(attempts.time_out())) {
                 Ok(response) => {
                     // Only now is it certain that the key was the reason for the refusal.
                     if attempts.was_key_refused {
@@ -488,7 +490,7 @@ impl Transport {
                 Box::pin(self.send(&attempts.call, plan)),
             )
             .await;
-            match outcome.unwrap_or_else(|_| Err(attempts.deadline_error())) {
+            match outcome.unwrap_or_else(|_| Err(attempts.time_out())) {
                 Ok(response) => return Ok(response.into_body()),
                 Err(failed) => sleep(attempts.record_failure(failed)?).await,
             }
@@ -556,7 +558,7 @@ mod tests {
             client.transport.settings.priority = priority;
             let mut attempts = write_of(&client);
             attempts.attempted_at -= MAX_SILENCE_LIMIT;
-            attempts.record_failure(attempts.deadline_error()).unwrap();
+            attempts.record_failure(attempts.time_out()).unwrap();
             assert_eq!(attempts.silence_limit, MAX_SILENCE_LIMIT * factor);
         }
         for _ in 0..2_000 {
