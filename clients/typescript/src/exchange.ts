@@ -46,9 +46,10 @@ export class Exchange implements Listener {
   status = 0;
   header: (name: string) => string | undefined = () => undefined;
   mayHaveSent = false;
+  /** Whether the whole response has arrived. */
+  isComplete = false;
   readonly base: string;
   private pieces: Uint8Array[] = [];
-  private isComplete = false;
   private wantsAll = false;
   private error: FirnError | undefined;
   private wake: (() => void) | undefined;

@@ -1,7 +1,9 @@
 /**
  * HTTP with `node:http`, which takes a fraction of the CPU time of `fetch`. Neither the module nor its types are
- * imported, so that the package can be bundled for other runtimes. A stack of sockets takes the place of `http.Agent`,
- * whose bookkeeping is a large part of the cost of a get.
+ * imported, so that the package can be bundled for other runtimes.
+ *
+ * Tracers and mocks wrap `request` and rewrite its options, and they understand only the usual forms. So the options
+ * name the host and the port, the headers are an object, and the connections belong to a real `Agent`.
  */
 
 import type { Failure, Listener, Message, Transfer, Wire } from './wire.js';
@@ -9,8 +11,6 @@ import type { Failure, Listener, Message, Transfer, Wire } from './wire.js';
 /** A firewall may have forgotten an older connection. */
 const LONGEST_IDLE_MS = 30_000;
 const PIECE_BYTES = 64 * 1024;
-const HTTP_PORT = 80;
-const HTTPS_PORT = 443;
 const DISPATCHER = Symbol.for('undici.globalDispatcher.1');
 const NEWER_DISPATCHER = Symbol.for('undici.globalDispatcher.2');
 
@@ -19,12 +19,14 @@ interface Stream<Events> {
   destroy(): void;
 }
 
-interface Socket extends Stream<Record<'free' | 'error', unknown>> {
-  writable: boolean;
+interface Socket {
+  connecting: boolean;
   once(name: 'connect' | 'secureConnect', listener: () => void): void;
-  setNoDelay(): void;
-  ref(): void;
-  unref(): void;
+  destroy(): void;
+}
+
+interface Agent {
+  freeSockets: Record<string, Socket[]>;
 }
 
 interface Incoming extends Stream<{ data: Uint8Array; end: undefined; error: Failure }> {
@@ -34,19 +36,21 @@ interface Incoming extends Stream<{ data: Uint8Array; end: undefined; error: Fai
   resume(): void;
 }
 
-interface Outgoing extends Stream<{ response: Incoming; error: Failure }> {
+interface Outgoing extends Stream<{ socket: Socket; response: Incoming; error: Failure }> {
   writableEnded: boolean;
-  onSocket(socket: Socket): void;
   write(piece: Uint8Array, done: (error?: Error) => void): void;
   end(body?: string | Uint8Array): void;
 }
 
+interface Http {
+  Agent: new (options?: object) => Agent;
+  request(options: object): Outgoing;
+}
+
 interface Modules {
   buffer: { Buffer: { byteLength(body: string | Uint8Array): number } };
-  http: { request(options: object): Outgoing };
-  net: { connect(options: object): Socket; isIP(host: string): number };
-  timers: { setTimeout(work: () => void, ms: number): { unref(): unknown } };
-  tls: { connect(options: object): Socket };
+  http: Http;
+  https: Http;
 }
 
 type Load = <Name extends keyof Modules>(name: Name) => Modules[Name];
@@ -91,35 +95,42 @@ export function hasOwnDispatcher(): boolean {
 }
 
 class NodeWire implements Wire {
-  private readonly url: URL;
-  private readonly http: Modules['http'];
+  private readonly isSecure: boolean;
+  private readonly hostname: string;
+  private readonly port: number | undefined;
+  private readonly http: Http;
   private readonly buffer: Modules['buffer'];
-  private sweeper: unknown;
-  // The newest is last. Sockets lead to the headers of requests, so they are hidden from `console.log`.
-  readonly #idle: { socket: Socket; since: number }[] = [];
+  // Agents lead to the headers of requests, so they are hidden from `console.log`.
+  readonly #pooling: Agent;
+  readonly #singleUse: Agent;
 
   constructor(
     readonly base: string,
-    private readonly load: Load,
+    load: Load,
   ) {
-    this.url = new URL(base);
-    this.http = load('http');
+    const url = new URL(base);
+    this.isSecure = url.protocol === 'https:';
+    // A URL has brackets around an IPv6 address, and `request` takes none.
+    this.hostname = url.hostname.replace(/^\[|\]$/g, '');
+    this.port = url.port ? Number(url.port) : undefined;
+    this.http = load(this.isSecure ? 'https' : 'http');
     this.buffer = load('buffer');
+    // The timeout closes only idle connections. The slots of the clients limit their number.
+    this.#pooling = new this.http.Agent({ keepAlive: true, timeout: LONGEST_IDLE_MS, maxFreeSockets: Infinity });
+    this.#singleUse = new this.http.Agent();
   }
 
-  send({ method, target, body, headers = {}, isAlone }: Message, listener: Listener): Transfer {
-    const list = ['host', this.url.host, 'connection', isAlone ? 'close' : 'keep-alive'];
-    for (const name of Object.keys(headers)) list.push(name, headers[name]);
-    if (method !== 'GET') list.push('content-length', String(this.buffer.Buffer.byteLength(body ?? '')));
-    const addRequest = (outgoing: Outgoing) => {
-      const idle = isAlone ? undefined : this.takeIdle();
-      listener.mayHaveSent = idle !== undefined;
-      outgoing.onSocket(idle ?? this.connect(listener));
-    };
-    const request = this.http.request({ method, path: target, headers: list, agent: { keepAlive: true, addRequest } });
+  send({ method, target, body, headers, isAlone }: Message, listener: Listener): Transfer {
+    if (method !== 'GET') {
+      headers = { ...headers, 'content-length': String(this.buffer.Buffer.byteLength(body ?? '')) };
+    }
+    const agent = isAlone ? this.#singleUse : this.#pooling;
+    const { hostname, port } = this;
+    const request = this.http.request({ hostname, port, method, path: target, headers, agent });
     const fail = (failure: Failure) => listener.onFailure(failure);
     let incoming: Incoming | undefined;
     request.on('error', fail);
+    request.on('socket', (socket) => this.reportConnection(socket, listener));
     request.on('response', (response) => {
       incoming = response;
       listener.onHead(response.statusCode, (name) => response.headers[name]);
@@ -142,51 +153,19 @@ class NodeWire implements Wire {
   }
 
   closeIdle(): void {
-    for (const { socket } of this.#idle.splice(0)) socket.destroy();
+    for (const socket of Object.values(this.#pooling.freeSockets).flat()) socket.destroy();
   }
 
-  private connect(listener: Listener): Socket {
-    const net = this.load('net');
-    const isSecure = this.url.protocol === 'https:';
-    const host = this.url.hostname.replace(/^\[|\]$/g, '');
-    const port = this.url.port || (isSecure ? HTTPS_PORT : HTTP_PORT);
-    const servername = net.isIP(host) ? undefined : host;
-    const socket = (isSecure ? this.load('tls') : net).connect({ host, port, servername });
-    socket.setNoDelay();
-    socket.once(isSecure ? 'secureConnect' : 'connect', () => {
+  /** A write that fails before it has a connection has certainly not been applied. */
+  private reportConnection(socket: Socket, listener: Listener): void {
+    if (!socket.connecting) {
+      listener.mayHaveSent = true;
+      return;
+    }
+    socket.once(this.isSecure ? 'secureConnect' : 'connect', () => {
       listener.mayHaveSent = true;
       listener.onSent();
     });
-    this.reuse(socket);
-    return socket;
-  }
-
-  private reuse(socket: Socket): void {
-    // A request reports the errors of its socket, and those of an idle one concern nobody.
-    socket.on('error', () => undefined);
-    socket.on('free', () => {
-      socket.unref();
-      this.#idle.push({ socket, since: performance.now() });
-      if (!this.sweeper) this.sweep();
-    });
-  }
-
-  private takeIdle(): Socket | undefined {
-    for (let idle = this.#idle.pop(); idle; idle = this.#idle.pop()) {
-      if (idle.socket.writable) {
-        idle.socket.ref();
-        return idle.socket;
-      }
-    }
-    return undefined;
-  }
-
-  private sweep(): void {
-    const oldest = performance.now() - LONGEST_IDLE_MS;
-    while (this.#idle.length > 0 && this.#idle[0].since <= oldest) this.#idle.shift()?.socket.destroy();
-    this.sweeper = undefined;
-    if (this.#idle.length === 0) return;
-    this.sweeper = this.load('timers').setTimeout(() => this.sweep(), this.#idle[0].since - oldest).unref();
   }
 }
 

@@ -8,7 +8,6 @@
 
 import { onAbort } from './abort.js';
 import { FirnError, hasCode, OutcomeUnknown } from './errors.js';
-import { hasTimedOut } from './exchange.js';
 import { Attempts, IN_DOUBT } from './retry.js';
 import type { Session } from './session.js';
 import { Silence } from './silence.js';
@@ -181,8 +180,9 @@ class Call {
       session.route.answeredAt = performance.now();
       return request.isRaw ? (exchange as T) : exchange.json<T>();
     } catch (error) {
-      // They may lead to the same frozen node.
-      if (hasTimedOut(error)) session.wires[attempts.address].closeIdle?.();
+      // The idle connections may lead to the same frozen node, or to a machine that has restarted. Each of them would
+      // cost another attempt, so close them all.
+      if (!exchange.isComplete && !signal?.aborted) session.wires[attempts.address].closeIdle?.();
       throw error;
     } finally {
       ignoreAbort?.();

@@ -18,6 +18,7 @@ const db = new Client(SERVER);
 const proxied = new Client(PROXY);
 const LARGE = Uint8Array.from({ length: 1 << 20 }, (_, index) => index);
 const ttlMs = 600_000;
+const POOL_SIZE = 4;
 
 const vectors = (name) => JSON.parse(readFileSync(new URL(name, import.meta.url)));
 const times = (length, make) => Array.from({ length }, make);
@@ -79,6 +80,45 @@ test('calls share a bounded pool, and short-lived clients leave no connections',
   for (let count = 0; count < 20; count++) await new Client(address).count();
   // Before Node.js 20.16, `fetch` chooses the connections.
   assert.ok(sockets.size <= (process.getBuiltinModule ? 3 : 6), `${sockets.size} connections`);
+});
+
+/** Starts a server, and leaves a client with `POOL_SIZE` idle connections to it, which are returned as `pooled`. */
+async function fillPool(context, answer) {
+  const waiting = [];
+  const pooled = new Set();
+  const address = await serve(context, (request, response) => {
+    if (request.url === '/livez') return response.end();
+    if (!request.url.includes('fill')) return answer(request, response);
+    pooled.add(request.socket);
+    if (waiting.push(response) >= POOL_SIZE) waiting.forEach((each) => each.end('{"count":1}'));
+  });
+  const client = new Client(address);
+  await Promise.all(times(POOL_SIZE, () => client.count({ prefix: 'fill' })));
+  return { client, pooled };
+}
+
+// Before Node.js 20.16, `fetch` chooses the connections.
+const WITH_OWN_POOL = { skip: !process.getBuiltinModule };
+
+test('one stale connection condemns the idle ones', WITH_OWN_POOL, async (context) => {
+  let usedStale = 0;
+  const { client, pooled } = await fillPool(context, (request, response) => {
+    if (!pooled.has(request.socket)) return response.end('{"count":1}');
+    usedStale++;
+    request.socket.resetAndDestroy();
+  });
+  await client.count();
+  assert.equal(usedStale, 1);
+});
+
+test('a cancelled call leaves the idle connections open', WITH_OWN_POOL, async (context) => {
+  const controller = new AbortController();
+  const { client, pooled } = await fillPool(context, (request, response) => {
+    if (request.url.includes('cancel')) return controller.abort();
+    response.end(JSON.stringify({ count: Number(pooled.has(request.socket)) }));
+  });
+  await assert.rejects(client.withSignal(controller.signal).count({ prefix: 'cancel' }), { name: 'AbortError' });
+  assert.equal(await client.count(), 1);
 });
 
 for (const [wire, settings] of Object.entries({ 'node:http': {}, fetch: { fetch } })) {

@@ -15,16 +15,17 @@ rm -rf "$dir"
 clients/build.sh "$dir"
 
 python3 -m venv --without-pip "$dir/python"
-# The tests control their proxy with httpx.
+# The tests control their proxy with httpx, and run the client in the forked workers of gunicorn.
 python3 -m pip --python "$dir/python/bin/python3" install --quiet --disable-pip-version-check --no-compile \
-  "$dir"/*.whl httpx==0.28.1
+  "$dir"/*.whl httpx==0.28.1 gunicorn==27.0.1 gevent==26.9.0 packaging==26.4
 cp examples/*.py "$dir/python"
 
 mkdir "$dir/node"
 cp examples/*.mts "$dir/node"
 cd "$dir/node"
 echo '{}' >package.json
-npm install --loglevel error --no-audit --no-fund --ignore-scripts "$dir"/*.tgz typescript@5.9.3 @types/node@20
+npm install --loglevel error --no-audit --no-fund --ignore-scripts "$dir"/*.tgz typescript@5.9.3 @types/node@20 \
+  @opentelemetry/api@1.9.1 @opentelemetry/instrumentation-http@0.223.3 @opentelemetry/sdk-trace-node@2.12.2
 node_modules/.bin/tsc --strict --module nodenext --lib es2023 --types node ./*.mts
 
 # The documented command must build the package, in a clone that has no compiler yet.
