@@ -4,23 +4,26 @@ import asyncio
 import gc
 import json
 import os
+import socket
 import ssl
 import threading
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from unittest.mock import patch
 
 from firn_client import AsyncClient, Batch, Client, ConditionFailed, FirnError, Json, OutcomeUnknown
 from firn_client._http import Connection
+from firn_client._io import BlockingIo, run_blocking
 from firn_client._retry import Attempts, Budget, Route, pause_for
 from test_client import PROXY, SERVER, control, keys, script
 
 LARGE = bytes(range(256)) * 4096
 COUNT = b'HTTP/1.1 200 OK\r\ncontent-length: 11\r\n\r\n{"count":1}'
+POOL_SIZE = 4
 
 
 def vectors(name):
@@ -32,6 +35,14 @@ def until(condition):
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
+
+
+@contextmanager
+def name_for(*addresses):
+    """Yields a client's address whose name resolves to these."""
+    found = [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address) for address in addresses]
+    with patch("socket.getaddrinfo", return_value=found):
+        yield "localhost:1"
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -77,6 +88,58 @@ class Connections(Case):
             self.assertEqual(sum(threads.map(lambda _: db.count(), range(200))), 200)
         self.assertLessEqual(len(dict(server.calls)), 3)
         until(lambda: not server.open)
+
+    def test_one_stale_connection_condemns_the_idle_ones(self):
+        all_connected = threading.Barrier(POOL_SIZE, timeout=60)
+        stale = set()
+        used_stale = []
+
+        def answer(request):
+            if "fill" in request.path:
+                all_connected.wait()
+                stale.add(request)
+            elif request in stale:
+                used_stale.append(request)
+                request.close_connection = True
+                return b""
+            return COUNT
+
+        async def run():
+            async with AsyncClient(server.address) as db:
+                await asyncio.gather(*(db.count(prefix="fill") for _ in range(POOL_SIZE)))
+                await db.count()
+
+        server = self.mock(answer)
+        with self.subTest("blocking"), Client(server.address) as db, ThreadPoolExecutor(POOL_SIZE) as threads:
+            list(threads.map(lambda _: db.count(prefix="fill"), range(POOL_SIZE)))
+            db.count()
+            self.assertEqual(len(used_stale), 1)
+        used_stale.clear()
+        with self.subTest("asyncio"):
+            asyncio.run(run())
+            self.assertEqual(len(used_stale), 1)
+
+    def test_an_address_that_drops_packets_leaves_time_for_the_next(self):
+        # A listener whose backlog is full ignores further connections.
+        deaf = self.enterContext(socket.create_server(("127.0.0.1", 0), backlog=1))
+        for _ in range(4):
+            filler = self.enterContext(socket.socket())
+            filler.setblocking(False)
+            filler.connect_ex(deaf.getsockname())
+        server = self.mock(lambda _: COUNT)
+        with name_for(deaf.getsockname(), server.server_address) as address:
+            self.assertEqual(asyncio.run(AsyncClient(address).count()), 1)
+
+    def test_the_addresses_of_a_name_share_one_timeout(self):
+        timeouts = []
+
+        def time_out(connecting, _):
+            timeouts.append(connecting.gettimeout())
+            raise TimeoutError
+
+        with name_for(*[("127.0.0.1", 1)] * 4), patch("socket.socket.connect", time_out):
+            self.assertRaises(TimeoutError, run_blocking, BlockingIo().connect("localhost", 1, None, timeout=8))
+        self.assertEqual(timeouts, [2] * 4)
 
     def test_a_queue_that_moves_uses_up_only_a_chosen_timeout(self):
         async def run(**settings):

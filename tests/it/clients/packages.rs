@@ -134,6 +134,18 @@ fn typescript_features() {
 
 #[test]
 #[ignore = "needs Python and npm: cargo xtask test"]
+fn python_forks() {
+    run_tests(Projects::install().python(), "test_forks.py");
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn typescript_under_opentelemetry() {
+    run_tests(Projects::install().node(), "traced.test.mjs");
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
 fn faults_lose_no_call_of_a_burst() {
     let calls = sized("--calls=1000", "--calls=10000");
     run_faults("burst", &[calls, "--timeout=240"]);

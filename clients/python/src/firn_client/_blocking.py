@@ -109,7 +109,16 @@ class Mirror:
     """A local copy of a range, which a thread keeps up to date. `with` closes it. See `AsyncMirror`."""
 
     def __init__(self, inner: AsyncMirror) -> None:
-        self._inner = inner
+        self._latest = inner
+
+    @property
+    def _inner(self) -> AsyncMirror:
+        """The first use in a forked child starts a mirror of its own."""
+        latest = self._latest
+        if latest._is_inherited():
+            latest = run_blocking(latest._successor())
+            self._latest = latest
+        return latest
 
     def __enter__(self) -> Self:
         return self
@@ -128,7 +137,9 @@ class Mirror:
         return self._inner.is_current
 
     changed = _blocking(AsyncMirror.changed)
-    close = _blocking(AsyncMirror.close)
+
+    def close(self) -> None:
+        run_blocking(self._latest.close())
 
 
 class _InnerClient(AsyncClient):

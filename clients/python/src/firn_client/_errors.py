@@ -9,8 +9,8 @@ class FirnError(Exception):
     """A failed call. Nothing was written, unless this is an `OutcomeUnknown`.
 
     `code` is the server's error code, or one of `unreachable`, `no_response`, `http_error`, `client_closed`,
-    `lock_busy` and `lock_lost`. `problem` has all members of the server's reply, such as `version` and `index`.
-    After a failed condition, `key` is its key, or the first bound of its range.
+    `forked`, `lock_busy` and `lock_lost`. `problem` has all members of the server's reply, such as `version` and
+    `index`. After a failed condition, `key` is its key, or the first bound of its range.
     """
 
     def __init__(self, code: str, detail: str, problem: dict[str, Any] | None = None) -> None:

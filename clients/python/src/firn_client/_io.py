@@ -5,13 +5,17 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import ExitStack, suppress
 from typing import Any, TypeVar, cast
 
+from ._fork import hide_from_children, this_process
 from ._streams import AsyncStream, BlockingStream
 
 T = TypeVar("T")
+# A result of `getaddrinfo`.
+_Target = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
+_DAY_SECONDS = 24 * 3600
 
 
 def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -20,6 +24,15 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     except StopIteration as finished:
         return cast(T, finished.value)
     raise RuntimeError("a blocking call was suspended")
+
+
+def _run_in_background(work: Coroutine[Any, Any, None]) -> None:
+    process = this_process()
+    run_blocking(work)
+    # Under gevent, a thread survives a fork. `threading` has forgotten it by then, and would print a traceback when it
+    # ends. So it sleeps until the child exits.
+    while process != this_process():
+        time.sleep(_DAY_SECONDS)
 
 
 class AsyncSignal:
@@ -64,6 +77,27 @@ class BlockingSignal:
         return self._event.wait(min(timeout, threading.TIMEOUT_MAX))
 
 
+async def _connect_to_any(
+    targets: Sequence[_Target], timeout: float, connect: Callable[[socket.socket, Any, float], Awaitable[None]]
+) -> socket.socket:
+    """Tries the addresses of a name in turn. One that drops packets would use up the timeout, so each gets a share."""
+    failure = OSError("the name has no address")
+    for family, kind, protocol, _, address in targets:
+        try:
+            with ExitStack() as on_failure:
+                connecting = on_failure.enter_context(socket.socket(family, kind, protocol))
+                hide_from_children(connecting)
+                await connect(connecting, address, timeout / len(targets))
+                connecting.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                on_failure.pop_all()
+                return connecting
+        except OSError as error:
+            # A share may have been too short. Only a timeout gives the next attempt more time, so report that.
+            if not isinstance(failure, TimeoutError):
+                failure = error
+    raise failure
+
+
 class AsyncIo:
     signal = AsyncSignal
 
@@ -74,9 +108,23 @@ class AsyncIo:
         return asyncio.get_running_loop()
 
     async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, timeout: float) -> AsyncStream:
+        loop = asyncio.get_running_loop()
         async with asyncio.timeout(timeout):
-            _, stream = await asyncio.get_running_loop().create_connection(AsyncStream, host, port, ssl=tls)
+            connected = await _connect_to_any(await self._resolve(host, port), timeout, self._connect_socket)
+            name = host if tls else None
+            _, stream = await loop.create_connection(AsyncStream, sock=connected, ssl=tls, server_hostname=name)
         return stream
+
+    async def _resolve(self, host: str, port: int) -> Sequence[_Target]:
+        # The loop resolves in its pool of threads, which may be busy. An IP address need not wait for that.
+        with suppress(socket.gaierror):
+            return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+    async def _connect_socket(self, connecting: socket.socket, address: Any, timeout: float) -> None:
+        connecting.setblocking(False)
+        async with asyncio.timeout(timeout):
+            await asyncio.get_running_loop().sock_connect(connecting, address)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -118,19 +166,28 @@ class BlockingIo:
         return None
 
     async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, timeout: float) -> BlockingStream:
-        connected = socket.create_connection((host, port), timeout)
+        targets = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        connected = await _connect_to_any(targets, timeout, self._connect_socket)
         try:
-            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            return BlockingStream(tls.wrap_socket(connected, server_hostname=host) if tls else connected)
+            if tls:
+                connected = tls.wrap_socket(connected, server_hostname=host, do_handshake_on_connect=False)
+                hide_from_children(connected)
+                connected.settimeout(timeout)
+                connected.do_handshake()
+            return BlockingStream(connected)
         except BaseException:
             connected.close()
             raise
+
+    async def _connect_socket(self, connecting: socket.socket, address: Any, timeout: float) -> None:
+        connecting.settimeout(timeout)
+        connecting.connect(address)
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        threading.Thread(target=run_blocking, args=[work], name="firn-client", daemon=True).start()
+        threading.Thread(target=_run_in_background, args=[work], name="firn-client", daemon=True).start()
 
     def spawn_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> threading.Timer:
         timer = threading.Timer(seconds, lambda: run_blocking(work()))

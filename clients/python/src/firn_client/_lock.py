@@ -2,6 +2,8 @@
 
 The holder is recognized by the value, because a move between shards raises the version.
 The holder counts its time from before each write, so it gives the lock up before the store does.
+
+A fork must not make two holders, so the lock stays with the process that took it. In a child, it counts as lost.
 """
 
 import math
@@ -14,6 +16,7 @@ from typing import Self
 from . import _keys
 from ._batch import Batch
 from ._errors import ConditionFailed, FirnError
+from ._fork import this_process
 from ._io import Io
 from ._slots import Slots
 from ._time import Backoff, Stopwatch, pause_after
@@ -44,8 +47,14 @@ class _Lease:
         self._has_ended = False
         self._changed = io.signal()
         self._mutex = threading.RLock()
+        self._process = this_process()
+
+    def is_inherited(self) -> bool:
+        return self._process != this_process()
 
     def time_until(self, share: float) -> float:
+        if self.is_inherited():
+            return 0.0
         with self._mutex:
             elapsed = self.start.elapsed()
             self._has_ended |= elapsed >= self.ttl * _HELD_SHARE
@@ -60,6 +69,8 @@ class _Lease:
                 self._changed = self._io.signal()
 
     def end(self) -> None:
+        if self.is_inherited():
+            return
         with self._mutex:
             self._has_ended = True
             self._changed.set()
@@ -95,7 +106,7 @@ class AsyncLock:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._is_released:
+        if self._is_released or self._lease.is_inherited():
             return
         try:
             await self.release()
@@ -136,15 +147,24 @@ class AsyncLock:
             await self.check(transaction)
             transaction.delete(self._key)
 
+        self._require_own_process()
         self._lease.end()
         await Runs(self._transport, self._path, delete).finish(takes_turns=False)
         self._is_released = True
 
+    def _require_own_process(self) -> None:
+        if self._lease.is_inherited():
+            detail = f"the lock {self._key!r} was taken before this process was forked, and stays with the parent"
+            raise FirnError("lock_lost", detail)
+
     async def _extend(self, transport: Transport, new_ttl: float | None = None) -> None:
         async def rewrite(transaction: AsyncTransaction) -> None:
+            # Under gevent, a child inherits a renewal that is between two runs.
+            self._require_own_process()
             await self.check(transaction)
             transaction.put(self._key, self._holder, ttl=ttl)
 
+        self._require_own_process()
         await self._extending.acquire(math.inf)
         try:
             ttl = self._lease.ttl if new_ttl is None else new_ttl

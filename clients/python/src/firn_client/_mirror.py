@@ -4,6 +4,9 @@ Keys expire by the store's time, which a heartbeat reports once all earlier writ
 off keeps its keys, which may have been renewed, and says that it is out of date.
 
 An older server reports no time, and sends no heartbeats between changes. There, a busy range is read again.
+
+A forked child inherits the copy, but not the thread or task that follows the store. So it never uses that object.
+The blocking `Mirror` goes on with a successor. An `AsyncMirror` raises an error, since its `get` cannot wait for one.
 """
 
 import math
@@ -15,6 +18,7 @@ from typing import Any, Self, cast
 from . import _keys
 from ._bounds import Bounds
 from ._errors import FirnError, closed_error
+from ._fork import Process, this_process
 from ._range import RangeOptions, read_range
 from ._time import Backoff, Stopwatch
 from ._transport import Transport
@@ -22,6 +26,8 @@ from ._values import Entry, Key, to_bytes
 from ._watch import AsyncWatch, Event, event_of
 
 _CURRENT_SECONDS = 3.0
+# How long the first use in a forked child waits for the range. After that, it gets the entries from before the fork.
+_CATCH_UP_SECONDS = 3.0
 _READ_AGAIN_SECONDS = 2.0
 # Reading again takes at most this share of the time.
 _READ_SHARE = 0.1
@@ -57,17 +63,23 @@ class AsyncMirror:
         self._transport = transport
         self._path = path
         self._bounds = bounds
+        self._process = this_process()
+        self._successors: dict[Process, AsyncMirror] = {}
+        self._watch = AsyncWatch(transport, path, dict(bounds), token=None)
         self._mutex = threading.Lock()
         self._entries: dict[bytes, Entry] = {}
         self._deadlines_ms: dict[bytes, int] = {}
         self._swept_at_ms = 0
+        # The events of a batch wait in the first list until all have arrived, and in the second while they are applied.
         self._batch: list[Event] = []
+        self._applying: list[Event] = []
         self._lag: _Lag | None = None
         self._confirmed = (Stopwatch(), 0.0)
         self._read_again_after = _READ_AGAIN_SECONDS
         self._revision = 0
         self._seen = (0, False)
         self._news = transport.io.signal()
+        self._first_news = self._news
         self._error: Exception | None = None
         self._is_closed = False
 
@@ -78,11 +90,13 @@ class AsyncMirror:
         await self.close()
 
     def get(self, key: Key) -> Entry | None:
+        self._require_own_process()
         with self._mutex:
             return self._entries.get(to_bytes(key))
 
     def entries(self) -> list[Entry]:
         """All entries, in the order of their keys."""
+        self._require_own_process()
         with self._mutex:
             entries = list(self._entries.values())
         return sorted(entries, key=lambda entry: entry.key)
@@ -103,6 +117,7 @@ class AsyncMirror:
             news = self._news
             if self._is_closed:
                 return False
+            self._require_own_process()
             if self._error:
                 raise self._error
             current_for = self._current_for()
@@ -116,14 +131,42 @@ class AsyncMirror:
 
     async def close(self) -> None:
         self._is_closed = True
-        self._notify()
-        await self._watch.close()
+        if not self._is_inherited():
+            self._notify()
+            await self._watch.close()
+        elif successor := self._successors.get(this_process()):
+            await successor.close()
 
     async def _begin(self) -> Self:
         await self._read()
         self._seen = (self._revision, self.is_current)
-        self._transport.io.spawn(self._run())
+        self._transport.io.spawn(self._run(must_read=False))
         return self
+
+    def _is_inherited(self) -> bool:
+        return self._process != this_process()
+
+    def _require_own_process(self) -> None:
+        if self._is_inherited():
+            raise FirnError("forked", "the mirror was opened before this process was forked: open one after the fork")
+
+    async def _successor(self) -> "AsyncMirror":
+        """Returns the mirror that continues an inherited one in this process. It takes no inherited mutex."""
+        copy = AsyncMirror(self._transport, self._path, self._bounds)
+        copy._replace(list(self._entries.values()))
+        # The fork may have come in the middle of a batch. Applying its first part again changes nothing.
+        for event in self._applying:
+            copy._apply(event)
+        copy._revision = self._revision + len(self._applying)
+        copy._seen = self._seen
+        copy._is_closed = self._is_closed
+        # Another thread may be first.
+        successor = self._successors.setdefault(this_process(), copy)
+        if successor is copy:
+            self._transport.io.spawn(copy._run(must_read=True))
+        # The fork may have been hours ago.
+        await successor._first_news.wait(_CATCH_UP_SECONDS)
+        return successor
 
     async def _read(self) -> None:
         started = Stopwatch()
@@ -134,9 +177,9 @@ class AsyncMirror:
         self._read_again_after = max(_READ_AGAIN_SECONDS, started.elapsed() / _READ_SHARE)
         self._notify()
 
-    async def _run(self) -> None:
+    async def _run(self, must_read: bool) -> None:
         try:
-            await self._follow()
+            await self._follow(must_read)
         except Exception as error:
             self._error = error
         finally:
@@ -144,10 +187,10 @@ class AsyncMirror:
             self._notify()
             await self._watch.close()
 
-    async def _follow(self) -> None:
-        must_read = False
+    async def _follow(self, must_read: bool) -> None:
         backoff = Backoff(self._transport.io, math.inf)
-        while not self._is_closed:
+        # Under gevent, this loop survives a fork.
+        while not self._is_closed and not self._is_inherited():
             try:
                 if must_read:
                     await self._watch.close()
@@ -181,9 +224,11 @@ class AsyncMirror:
             return
         with self._mutex:
             if event or "time_ms" in line:
-                for change in self._batch:
+                self._applying = self._batch
+                self._batch = []
+                for change in self._applying:
                     self._apply(change)
-                self._batch.clear()
+                self._applying = []
             if "time_ms" in line:
                 if not self._lag or self._lag.connection is not self._watch._connection:
                     self._lag = _Lag(self._watch._connection)
@@ -221,12 +266,15 @@ class AsyncMirror:
         self._confirmed = (Stopwatch(), _CURRENT_SECONDS - lag)
 
     def _replace(self, entries: list[Entry]) -> None:
+        """Assigns the entries in one step, so that a fork cannot inherit a mixture of old and new ones."""
+        by_key = {entry.key: entry for entry in entries}
+        deadlines_ms = {entry.key: entry.expires_at_ms for entry in entries if entry.expires_at_ms is not None}
         with self._mutex:
             self._batch.clear()
-            self._remove(list(self._entries.keys() - {entry.key for entry in entries}))
-            for entry in entries:
-                if self._entries.get(entry.key) != entry:
-                    self._put(entry)
+            if by_key != self._entries:
+                self._revision += 1
+            self._entries = by_key
+            self._deadlines_ms = deadlines_ms
 
     def _put(self, entry: Entry) -> None:
         self._entries[entry.key] = entry
@@ -243,7 +291,7 @@ class AsyncMirror:
                 self._revision += 1
 
     def _current_for(self) -> float:
-        if self._is_closed or self._error:
+        if self._is_closed or self._error or self._is_inherited():
             return 0.0
         stopwatch, seconds = self._confirmed
         return max(0.0, seconds - stopwatch.elapsed())

@@ -8,6 +8,7 @@ from urllib.parse import quote
 
 from ._bounds import Bounds, query_of
 from ._errors import FirnError
+from ._fork import this_process
 from ._http import Request
 from ._io import Scheduled
 from ._time import Backoff
@@ -64,6 +65,7 @@ class Pages:
         self.fingerprints: list[str] = []
         self.is_done = False
         self._transport = transport
+        self._process = this_process()
         self._reading = reading
         rest = options.copy()
         self._left = rest.pop("limit", math.inf)
@@ -101,6 +103,9 @@ class Pages:
 
     async def close(self) -> None:
         self.is_done = True
+        # A forked child closes its iterators when it exits, while its parent may still be reading the snapshot.
+        if self._process != this_process():
+            return
         if self._timer:
             self._timer.cancel()
         if self._snapshot is not None:

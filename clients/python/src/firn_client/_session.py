@@ -6,6 +6,7 @@ import os
 import ssl
 
 from ._errors import closed_error
+from ._fork import Process, this_process
 from ._io import Io
 from ._pool import Pool
 from ._settings import Address
@@ -19,6 +20,7 @@ _ID_BYTES = 8
 
 class Session:
     def __init__(self, io: Io, pools: list[Pool], connections: int) -> None:
+        self.process = this_process()
         self.id = os.urandom(_ID_BYTES).hex()
         self.attempt_numbers = itertools.count(1)
         self.pools = pools
@@ -36,12 +38,12 @@ class Sessions:
         self._addresses = addresses
         self._tls = tls
         self._connections = connections
-        self._sessions: dict[tuple[int, asyncio.AbstractEventLoop | None], Session] = {}
+        self._sessions: dict[tuple[Process, asyncio.AbstractEventLoop | None], Session] = {}
 
     def current(self) -> Session:
         if self.is_closed:
             raise closed_error()
-        owner = (os.getpid(), self._io.loop())
+        owner = (this_process(), self._io.loop())
         if session := self._sessions.get(owner):
             return session
         for process, loop in self._sessions.copy():

@@ -1,13 +1,14 @@
 """Byte streams. A wait that times out loses nothing, so the caller can look around and go on waiting."""
 
 import asyncio
-import os
 import select
 import socket
 import threading
 from collections import deque
 from contextlib import suppress
 from typing import cast
+
+from ._fork import this_process
 
 _PIECE_BYTES = 64 * 1024
 # Beyond this many unread pieces, a slow reader holds the server back.
@@ -17,7 +18,7 @@ _MOST_PIECES = 4
 class BlockingStream:
     def __init__(self, connected: socket.socket) -> None:
         self._socket = connected
-        self._process = os.getpid()
+        self._process = this_process()
         self._in_use = threading.RLock()
 
     async def send(self, data: memoryview, timeout: float) -> int:
@@ -51,7 +52,7 @@ class BlockingStream:
 
     def close(self) -> None:
         """Also ends another thread's wait. A fork closes only its own descriptor."""
-        if self._process != os.getpid():
+        if self._process != this_process():
             self._socket.close()
             return
         with suppress(OSError):
@@ -71,6 +72,7 @@ class AsyncStream(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
+        self._process = this_process()
         self._pieces: deque[bytes] = deque()
         self._waiter: asyncio.Future[None] | None = None
         self._is_full = False
@@ -109,7 +111,8 @@ class AsyncStream(asyncio.Protocol):
         return not (self._pieces or self._has_ended or self._transport.is_closing())
 
     def close(self) -> None:
-        if not self._has_ended and not self._loop.is_closed():
+        # A fork shares the loop's list of sockets in the kernel. If it removed this one, its parent would go deaf.
+        if not self._has_ended and not self._loop.is_closed() and self._process == this_process():
             self._transport.abort()
         self._has_ended = True
 

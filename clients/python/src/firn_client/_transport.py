@@ -16,9 +16,10 @@ from typing import Any, Self
 from urllib.parse import quote
 
 from ._errors import FirnError, OutcomeUnknown, closed_error
+from ._fork import this_process
 from ._http import Request
 from ._io import Io
-from ._retry import IN_DOUBT, Attempts, Budget, Route, has_timed_out
+from ._retry import IN_DOUBT, Attempts, Budget, Route
 from ._session import Sessions
 from ._settings import Settings, authorization, parse_addresses, tls_of
 from ._silence import Silence
@@ -161,6 +162,8 @@ class _Call:
         """Makes one attempt."""
         if self._transport.sessions.is_closed:
             raise closed_error()
+        if self._session.process != this_process():
+            raise FirnError("forked", "the call began before this process was forked, and only the parent continues it")
         attempts = self._attempts
         session = self._session
         self._sent_at = time.monotonic()
@@ -181,9 +184,10 @@ class _Call:
             self._transport.budget.reward()
             self._transport.route.answered_at = time.monotonic()
             return response if request.is_raw else connection.parse(response.take_body())
-        except FirnError as error:
-            if has_timed_out(error):
-                # They may lead to the same frozen node.
+        except FirnError:
+            if not connection.response.is_complete:
+                # The idle connections may lead to the same frozen node, or to a machine that has restarted. Each of
+                # them would cost another attempt, so close them all.
                 pool.close_idle()
             raise
         finally:

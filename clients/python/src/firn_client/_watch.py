@@ -8,6 +8,7 @@ from typing import Any, Self
 
 from ._bounds import Bounds, query_of
 from ._errors import FirnError, error_of
+from ._fork import this_process
 from ._http import Connection, Request, Timer
 from ._io import BlockingIo
 from ._retry import Attempts
@@ -71,6 +72,7 @@ class AsyncWatch:
     ) -> None:
         self._connection: Connection | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._process = this_process()
         self.token = token or ""
         self.unreachable_shards: list[int] = []
         self._transport = transport
@@ -108,6 +110,7 @@ class AsyncWatch:
 
     async def close(self) -> None:
         self._is_closed = True
+        self._leave_parent()
         self._forget_cancelled_reading()
         if self._reading:
             self._reading.cancel()
@@ -118,6 +121,15 @@ class AsyncWatch:
         await self._advance(has_begun=False)
         return self
 
+    def _leave_parent(self) -> None:
+        """In a forked child, drops the parent's connection and task. The next read then resumes at the token."""
+        if self._process == this_process():
+            return
+        self._process = this_process()
+        self._disconnect()
+        if self._reading and self._reading.get_loop() is not self._transport.io.loop():
+            self._reading = None
+
     def _forget_cancelled_reading(self) -> None:
         """The end of an event loop cancels it."""
         if self._reading and self._reading.cancelled():
@@ -125,6 +137,7 @@ class AsyncWatch:
 
     async def _next_line(self) -> dict[str, Any]:
         """Waits in a task that outlasts a cancelled call. Otherwise polling would restart all timeouts."""
+        self._leave_parent()
         self._forget_cancelled_reading()
         if self._reading is None:
             has_event = self._buffer.startswith(b'{"op"') and b"\n" in self._buffer
