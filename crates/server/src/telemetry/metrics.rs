@@ -36,6 +36,7 @@ use crate::telemetry::migrations::{MigrationCollector, Migrations};
 
 mod cache;
 mod certificates;
+mod precedence;
 mod reclaim;
 mod shards;
 mod tables;
@@ -858,6 +859,7 @@ impl Collector for EngineCollector {
         tables::encode(&mut to, self.core.store().budget().tables())?;
 
         work_queue::encode(&mut to, self.core.store().pool().queue_stats())?;
+        precedence::encode(&mut to, self.core.precedence())?;
 
         let help = "Snapshots kept for further pages of ranges";
         to.encode_descriptor("range_snapshots", help, None, MetricType::Gauge)?

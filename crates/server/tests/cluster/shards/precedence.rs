@@ -7,18 +7,24 @@ use firn_testkit::server::{Store, basic};
 use firn_testkit::wait::eventually;
 use serde_json::json;
 
-const OLD: &str = "1,60000,2500";
+use crate::monitoring::alerts::sum;
 
-/// Loses a run with the header `claim`. Returns whether the next one commits, although `write` begins during it.
+/// The age and the reservation of a transaction, in milliseconds.
+const OLD: &str = "60000,2500";
+
+/// A new transaction loses a run with this `claim`. Returns whether the next one commits, although `write` begins during it.
 async fn wins_against(
     store: &Store,
     login: &[(&str, &str)],
     claim: &str,
     write: impl Future,
 ) -> bool {
+    let version = store.put((0, 0), "a", "1").await;
+    let id = format!("{version:x}");
     let commit = async |version: u64, claim: &str| {
         let ops = json!({"ops": [{"op": "check", "key": "a", "if_version": version}, {"op": "delete", "key": "b"}]});
-        let headers = [login, &[("kv-transaction", claim)]].concat();
+        let claim = format!("{id},{claim}");
+        let headers = [login, &[("kv-transaction", &claim)]].concat();
         store
             .send(
                 (0, 0),
@@ -30,11 +36,10 @@ async fn wins_against(
             .await
             .status
     };
-    let version = store.put((0, 0), "a", "1").await;
     assert_eq!(commit(version + 1, claim).await, 412);
     let run = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
-        commit(version, "1,60000,0").await == 200
+        commit(version, "60000,0").await == 200
     };
     tokio::join!(run, write).0
 }
@@ -54,8 +59,8 @@ async fn plain_writes_of_any_node_wait_if_they_can_afford_it() {
         (OLD, "/v1/keys/a", "9000", true),
         (OLD, "/v1/range?end=c", "9000", true),
         (OLD, "/v1/keys/a", "1000", false),
-        ("1,0,2500", "/v1/keys/a", "9000", false),
-        ("1,60000,9000", "/v1/keys/a", "9000", false),
+        ("0,2500", "/v1/keys/a", "9000", false),
+        ("60000,9000", "/v1/keys/a", "9000", false),
     ] {
         eventually(&format!("{claim} {target} {max_wait}"), async || {
             let headers = [("kv-max-wait", max_wait)];
@@ -85,4 +90,31 @@ async fn a_user_reserves_only_what_it_may_write() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_that_keeps_losing_holds_up_plain_writes_three_times() {
+    let store = Store::clusters(&[1], |_, _| {}).await;
+    let metric = async |series: &str| {
+        let page = store.send((0, 0), "GET", "/metrics", &[], b"").await;
+        sum(page.text(), &format!(r#"{series} writer="plain""#))
+    };
+    // The write waits until the reservation runs out. Returns how many have waited so far.
+    let lose_and_write = async || {
+        let ops = json!({"ops": [{"op": "check", "key": "a", "if_version": 1_000_000}, {"op": "delete", "key": "b"}]});
+        let claim = [("kv-transaction", "1,60000,200")];
+        let body = ops.to_string();
+        let commit = store.send((0, 0), "POST", "/v1/batch", &claim, body.as_bytes());
+        assert_eq!(commit.await.status, 412);
+        store.put((0, 0), "a", "1").await;
+        metric("firn_precedence_waits_total").await
+    };
+    eventually("three writes have waited", async || {
+        lose_and_write().await == 3.0
+    })
+    .await;
+    for _ in 0..5 {
+        assert_eq!(lose_and_write().await, 3.0);
+    }
+    assert!(metric("firn_precedence_wait_seconds_total").await > 0.0);
 }

@@ -12,11 +12,14 @@
 //! 3. **A writer waits only for a commit that is due within its own limit.**
 //! 4. **Without reservations, a plain write reads one flag.**
 //! 5. **A user reserves only keys that it may write.**
+//! 6. **A transaction holds up plain writes only a few times,** whatever makes it lose. `table` has the rules.
+
+mod table;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -36,11 +39,12 @@ use firn_store::access::{Caller, Right, Scope};
 use firn_store::backend::batch::Batch;
 use firn_store::error::{Error, Result};
 use firn_store::range::span_of;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::command::publish::Publisher;
+use crate::precedence::table::{Age, IsWritten, Reservation, Table, Writer};
 
 /// The first byte of a [`ReserveCall`] within a cluster.
 pub(crate) const RESERVE_CALL: u8 = 0xf5;
@@ -52,8 +56,6 @@ const PLAIN_AGE: Duration = Duration::from_millis(250);
 const MAX_PLAIN_WAIT: Duration = Duration::from_millis(1_500);
 /// The longest pause of [`Contender::let_writes_finish`].
 const MAX_FINISHING_TIME: Duration = Duration::from_millis(100);
-/// Beyond this number, that of the youngest transaction ends.
-const MAX_RESERVATIONS: usize = 64;
 /// A reservation ends with the check that brings its keys to this size.
 const MAX_RESERVED_BYTES: usize = 16 << 10;
 /// The most checks that a commit reserves, and the most of its writes that are compared with reservations.
@@ -115,26 +117,6 @@ impl Serve for ReserveCall {
     }
 }
 
-/// The age of a transaction, as of an instant.
-#[derive(Clone, Copy, Debug)]
-struct Age(Duration, Instant);
-
-impl Age {
-    fn at(self, now: Instant) -> Duration {
-        self.0.saturating_add(now - self.1)
-    }
-}
-
-#[derive(Debug)]
-struct Reservation {
-    age: Age,
-    /// When the next commit is expected. Clients reserve for twice that time.
-    due_at: Instant,
-    ends_at: Instant,
-    namespace: String,
-    keys: SpanMap<()>,
-}
-
 impl Reservation {
     fn has_key(&self, key: &[u8]) -> bool {
         self.keys.get(key).is_some()
@@ -155,8 +137,52 @@ impl Reservation {
     }
 }
 
-/// Tells whether a request writes a reserved key.
-type IsWritten<'a> = &'a mut (dyn FnMut(&Reservation) -> bool + Send);
+/// The waits for reservations that have ended on this node.
+#[derive(Debug, Default)]
+pub struct Waits {
+    count: AtomicU64,
+    micros: AtomicU64,
+}
+
+impl Waits {
+    /// How many requests have waited.
+    pub fn count(&self) -> u64 {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// The sum of their waits.
+    pub fn time(&self) -> Duration {
+        Duration::from_micros(self.micros.load(Ordering::Relaxed))
+    }
+
+    fn add(&self, time: Duration) {
+        self.count.fetch_add(1, Ordering::Relaxed);
+        self.micros
+            .fetch_add(time.as_micros() as u64, Ordering::Relaxed);
+    }
+}
+
+/// A request that waits. It is counted when it is dropped, so also if its client leaves.
+struct Waiting<'a> {
+    precedence: &'a Precedence,
+    writer: Writer,
+    arrived_at: Instant,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        if self.writer.waited_for.is_empty() {
+            return;
+        }
+        let precedence = self.precedence;
+        if self.writer.transaction.is_some() {
+            precedence.commit_waits.add(self.arrived_at.elapsed());
+        } else {
+            precedence.plain_waits.add(self.arrived_at.elapsed());
+            precedence.table.lock().count_holds(&self.writer);
+        }
+    }
+}
 
 /// A commit that may be applied now.
 #[derive(Debug)]
@@ -168,16 +194,20 @@ pub struct Admitted {
     checks: Vec<(u32, Span)>,
 }
 
-/// The reservations of all nodes, by the IDs of their transactions.
+/// Makes writers wait for the reservations of all nodes.
 #[derive(Debug)]
 pub struct Precedence {
     store: Arc<Store>,
     rpc: Arc<Rpc>,
     publisher: Arc<Publisher>,
-    reservations: Mutex<BTreeMap<u64, Reservation>>,
-    /// Whether `reservations` has any. It changes under that lock.
+    table: Mutex<Table>,
+    /// Whether `table` has any reservation. It changes under that lock.
     is_any_reserved: AtomicBool,
     changed: Notify,
+    /// The waits of writes that name no transaction.
+    pub plain_waits: Waits,
+    /// The waits of the commits of younger transactions.
+    pub commit_waits: Waits,
 }
 
 /// The keys that an operation only checks.
@@ -210,9 +240,11 @@ impl Precedence {
             store: Arc::clone(&shards.store),
             rpc: Arc::clone(&shards.rpc),
             publisher: Arc::clone(publisher),
-            reservations: Mutex::default(),
+            table: Mutex::default(),
             is_any_reserved: AtomicBool::new(false),
             changed: Notify::new(),
+            plain_waits: Waits::default(),
+            commit_waits: Waits::default(),
         })
     }
 
@@ -312,19 +344,21 @@ impl Precedence {
             MAX_PLAIN_WAIT
         };
         let deadline = arrived_at + limit.min(MAX_WAIT.try_with(Cell::take).unwrap_or(limit));
+        let mut waiting = Waiting {
+            precedence: self,
+            writer: Writer {
+                transaction: contender.map(|own| own.id),
+                age,
+                deadline,
+                waited_for: BTreeMap::new(),
+            },
+            arrived_at,
+        };
         while Instant::now() < deadline {
             let changed = self.changed.notified();
-            let now = Instant::now();
-            let blocked_until = self
-                .unexpired(now)
-                .iter()
-                .find(|(id, other)| {
-                    contender.is_none_or(|own| own.id != **id)
-                        && other.age.at(now) > age.at(now)
-                        && other.due_at <= deadline
-                        && is_written(other)
-                })
-                .map(|(_, other)| other.ends_at);
+            let blocked_until = self.change_table(|table| {
+                table.blocked_until(&mut waiting.writer, is_written, Instant::now())
+            });
             let Some(ends_at) = blocked_until else {
                 return;
             };
@@ -332,12 +366,12 @@ impl Precedence {
         }
     }
 
-    fn unexpired(&self, now: Instant) -> MutexGuard<'_, BTreeMap<u64, Reservation>> {
-        let mut reservations = self.reservations.lock();
-        reservations.retain(|_, it| now < it.ends_at);
+    fn change_table<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
+        let mut table = self.table.lock();
+        let result = change(&mut table);
         self.is_any_reserved
-            .store(!reservations.is_empty(), Ordering::Relaxed);
-        reservations
+            .store(!table.is_empty(), Ordering::Relaxed);
+        result
     }
 
     /// Reserves the checks of a commit that has lost, and otherwise ends its reservation. A batch gets as far as its
@@ -360,7 +394,7 @@ impl Precedence {
             }
         }
         let id = commit.contender.id;
-        if spans.is_empty() && !self.reservations.lock().contains_key(&id) {
+        if spans.is_empty() && !self.table.lock().contains(id) {
             return;
         }
         let call = ReserveCall {
@@ -408,21 +442,12 @@ impl Precedence {
             ends_at: now + MAX_TIME.min(time),
             namespace: call.namespace.clone(),
             keys: SpanMap::default(),
+            was_passed: false,
         };
         for span in call.spans.iter().filter(|span| !span.is_empty()) {
             reservation.keys.insert(span.clone(), ());
         }
-        let mut reservations = self.reservations.lock();
-        reservations.insert(call.id, reservation);
-        reservations.retain(|_, it| now < it.ends_at && !it.keys.spans().is_empty());
-        if reservations.len() > MAX_RESERVATIONS
-            && let Some((&youngest, _)) = reservations.iter().min_by_key(|(_, it)| it.age.at(now))
-        {
-            reservations.remove(&youngest);
-        }
-        self.is_any_reserved
-            .store(!reservations.is_empty(), Ordering::Relaxed);
-        drop(reservations);
+        self.change_table(|table| table.insert(call.id, reservation, now));
         self.changed.notify_waiters();
     }
 }

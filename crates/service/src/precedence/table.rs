@@ -1,0 +1,316 @@
+//! The reservations that a node knows, and the rules by which a writer waits for one. Callers pass the time.
+//!
+//! A reservation trades the time of other writers for the progress of one transaction. That is a bad trade if the
+//! transaction cannot win: it may run for longer than a plain write may wait, or read a key that keeps expiring. The
+//! node cannot tell that in advance, so it counts how often a transaction has held up its plain writes:
+//!
+//! * A transaction may do that [`MAX_HOLDS`] times. Writes that wait at the same time count once, and so does a write
+//!   that waits through several runs.
+//! * A wait counts against the oldest transaction that causes it. The younger ones lose because they come later.
+//! * The last time is saved for a run that no plain write has passed, because any other run is probably lost.
+//!
+//! For example, a transaction reads for 2 s beside a steady writer, which may wait for 1.5 s:
+//!
+//! ```text
+//! run 1, 2:   writes pass for 0.5 s, and the next one waits for 1.5 s    the run is lost
+//! run 3, …:   a write passes, so the later ones pass too                 the run is lost
+//! ```
+//!
+//! If the writer pauses for the first 0.5 s of one of those later runs, it waits a third time, and that run commits.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use firn_replica::shard::SpanMap;
+use tokio::time::Instant;
+
+/// How often one transaction may hold up the plain writes of a node.
+const MAX_HOLDS: u32 = 3;
+/// Beyond this number of reservations, that of the youngest transaction ends.
+const MAX_RESERVATIONS: usize = 64;
+/// The holds of this many transactions are remembered.
+const MAX_REMEMBERED: usize = 16 * MAX_RESERVATIONS;
+
+/// The age of a transaction, as of an instant.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Age(pub(super) Duration, pub(super) Instant);
+
+impl Age {
+    pub(super) fn at(self, now: Instant) -> Duration {
+        self.0.saturating_add(now - self.1)
+    }
+}
+
+/// The keys that a transaction has reserved for one run.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    pub(super) age: Age,
+    /// When the next commit is expected. Clients reserve for twice that time.
+    pub(super) due_at: Instant,
+    pub(super) ends_at: Instant,
+    pub(super) namespace: String,
+    pub(super) keys: SpanMap<()>,
+    /// A plain write of these keys has arrived during the run, and could not wait until its commit.
+    pub(super) was_passed: bool,
+}
+
+/// Tells whether a request writes a reserved key.
+pub(super) type IsWritten<'a> = &'a mut (dyn FnMut(&Reservation) -> bool + Send);
+
+/// A request that may have to wait.
+#[derive(Debug)]
+pub(super) struct Writer {
+    /// The transaction that it commits. `None` for a plain write.
+    pub(super) transaction: Option<u64>,
+    pub(super) age: Age,
+    /// When it stops waiting.
+    pub(super) deadline: Instant,
+    /// The transactions that it has waited for, each with its number of holds before that.
+    pub(super) waited_for: BTreeMap<u64, u32>,
+}
+
+/// The reservations of all nodes, and what they have cost the plain writes of this one.
+#[derive(Debug, Default)]
+pub(super) struct Table {
+    /// By the IDs of their transactions.
+    reservations: BTreeMap<u64, Reservation>,
+    /// The IDs of transactions, each with how often it has held up plain writes. The latest to do so is first. An entry
+    /// outlasts its reservation, because a client leaves gaps between those of one transaction.
+    holds: VecDeque<(u64, u32)>,
+}
+
+fn holds_of(holds: &VecDeque<(u64, u32)>, id: u64) -> u32 {
+    let found = holds.iter().find(|(other, _)| *other == id);
+    found.map_or(0, |(_, count)| *count)
+}
+
+impl Table {
+    pub(super) fn is_empty(&self) -> bool {
+        self.reservations.is_empty()
+    }
+
+    pub(super) fn contains(&self, id: u64) -> bool {
+        self.reservations.contains_key(&id)
+    }
+
+    /// Replaces the reservation of a transaction. One without keys ends it.
+    pub(super) fn insert(&mut self, id: u64, reservation: Reservation, now: Instant) {
+        let reservations = &mut self.reservations;
+        reservations.insert(id, reservation);
+        reservations.retain(|_, it| now < it.ends_at && !it.keys.spans().is_empty());
+        if reservations.len() > MAX_RESERVATIONS
+            && let Some((&youngest, _)) = reservations.iter().min_by_key(|(_, it)| it.age.at(now))
+        {
+            reservations.remove(&youngest);
+        }
+    }
+
+    /// Returns when the oldest reservation ends for which `writer` must wait. `None` if it may go ahead.
+    pub(super) fn blocked_until(
+        &mut self,
+        writer: &mut Writer,
+        is_written: IsWritten<'_>,
+        now: Instant,
+    ) -> Option<Instant> {
+        self.reservations.retain(|_, it| now < it.ends_at);
+        let is_plain = writer.transaction.is_none();
+        let mut older = Vec::from_iter(&mut self.reservations);
+        older.retain(|(id, it)| {
+            writer.transaction != Some(**id) && it.age.at(now) > writer.age.at(now)
+        });
+        older.sort_by_key(|(_, it)| std::cmp::Reverse(it.age.at(now)));
+        for (&id, reservation) in older {
+            if !is_written(reservation) {
+                continue;
+            }
+            if reservation.due_at > writer.deadline {
+                // A write that has waited for the previous run is applied before this one reads.
+                reservation.was_passed |= is_plain && writer.waited_for.is_empty();
+                continue;
+            }
+            let holds = holds_of(&self.holds, id);
+            let holds_needed = if reservation.was_passed { 2 } else { 1 };
+            if is_plain && holds + holds_needed > MAX_HOLDS {
+                continue;
+            }
+            writer.waited_for.entry(id).or_insert(holds);
+            return Some(reservation.ends_at);
+        }
+        None
+    }
+
+    /// Counts the wait of a plain write, once it has ended.
+    pub(super) fn count_holds(&mut self, writer: &Writer) {
+        for (&id, &before) in &writer.waited_for {
+            if holds_of(&self.holds, id) == before {
+                self.holds.retain(|(other, _)| *other != id);
+                self.holds.push_front((id, before + 1));
+            }
+        }
+        self.holds.truncate(MAX_REMEMBERED);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_replica::shard::Span;
+
+    use super::*;
+    use crate::precedence::{MAX_PLAIN_WAIT, MAX_TIME, PLAIN_AGE};
+
+    const SHORT_RUN_MS: u64 = 100;
+    /// Longer than a plain write may wait.
+    const LONG_RUN_MS: u64 = 2_000;
+    const OLD: u64 = 60;
+    const YOUNG: u64 = 30;
+
+    /// A table with a clock that the test moves.
+    struct Node {
+        table: Table,
+        now: Instant,
+    }
+
+    impl Node {
+        fn new() -> Self {
+            Self {
+                table: Table::default(),
+                now: Instant::now(),
+            }
+        }
+
+        fn advance(&mut self, ms: u64) {
+            self.now += Duration::from_millis(ms);
+        }
+
+        /// A transaction has lost a run, and reserves all keys for the next. Its ID is its age in seconds.
+        fn reserve(&mut self, id: u64, run_ms: u64) {
+            let run = Duration::from_millis(run_ms);
+            let reservation = Reservation {
+                age: Age(Duration::from_secs(id), self.now),
+                due_at: self.now + run,
+                ends_at: self.now + 2 * run,
+                namespace: String::new(),
+                keys: SpanMap::of(Span::ALL, ()),
+                was_passed: false,
+            };
+            self.table.insert(id, reservation, self.now);
+        }
+
+        fn release(&mut self, id: u64) {
+            self.reserve(id, 0);
+        }
+
+        fn plain_write(&self) -> Writer {
+            Writer {
+                transaction: None,
+                age: Age(PLAIN_AGE, self.now),
+                deadline: self.now + MAX_PLAIN_WAIT,
+                waited_for: BTreeMap::new(),
+            }
+        }
+
+        /// Whether a writer waits. If it does not, it goes ahead.
+        fn blocks(&mut self, writer: &mut Writer) -> bool {
+            let until = self.table.blocked_until(writer, &mut |_| true, self.now);
+            if until.is_none() {
+                self.table.count_holds(writer);
+            }
+            until.is_some()
+        }
+
+        /// Sends a plain write, and then ends the transaction's reservation. Returns whether the write has waited.
+        fn holds_up_a_write(&mut self, id: u64) -> bool {
+            let mut write = self.plain_write();
+            let has_waited = self.blocks(&mut write);
+            self.release(id);
+            assert!(!self.blocks(&mut write));
+            has_waited
+        }
+
+        /// How many more short runs of a transaction hold up a write.
+        fn holds_left(&mut self, id: u64) -> u32 {
+            let mut count = 0;
+            for _ in 0..10 {
+                self.reserve(id, SHORT_RUN_MS);
+                count += u32::from(self.holds_up_a_write(id));
+            }
+            count
+        }
+    }
+
+    #[test]
+    fn a_transaction_holds_up_plain_writes_three_times() {
+        let mut node = Node::new();
+        assert_eq!(node.holds_left(OLD), 3);
+        assert_eq!(node.holds_left(YOUNG), 3);
+    }
+
+    #[test]
+    fn younger_transactions_still_wait_after_that() {
+        let mut node = Node::new();
+        node.holds_left(OLD);
+        node.reserve(OLD, SHORT_RUN_MS);
+        let mut commit = Writer {
+            transaction: Some(YOUNG),
+            age: Age(Duration::from_secs(YOUNG), node.now),
+            deadline: node.now + MAX_TIME,
+            waited_for: BTreeMap::new(),
+        };
+        assert!(node.blocks(&mut commit));
+    }
+
+    #[test]
+    fn writes_that_wait_together_through_several_runs_count_once() {
+        let mut node = Node::new();
+        let mut writes = Vec::new();
+        for _ in 0..10 {
+            node.reserve(OLD, SHORT_RUN_MS);
+            writes.push(node.plain_write());
+            assert!(writes.iter_mut().all(|write| node.blocks(write)));
+            node.advance(SHORT_RUN_MS);
+        }
+        node.release(OLD);
+        assert!(!writes.iter_mut().any(|write| node.blocks(write)));
+        assert_eq!(node.holds_left(OLD), 2);
+    }
+
+    #[test]
+    fn a_transaction_uses_no_hold_while_it_is_behind_an_older_one() {
+        let mut node = Node::new();
+        for _ in 0..3 {
+            node.reserve(YOUNG, SHORT_RUN_MS);
+            node.reserve(OLD, SHORT_RUN_MS);
+            let mut write = node.plain_write();
+            assert!(node.blocks(&mut write));
+            node.advance(MAX_PLAIN_WAIT.as_millis() as u64);
+            assert!(!node.blocks(&mut write));
+        }
+        assert_eq!(node.holds_left(YOUNG), 3);
+    }
+
+    #[test]
+    fn the_last_hold_is_saved_for_a_run_that_no_write_has_passed() {
+        let mut node = Node::new();
+        let mut holds = Vec::new();
+        for has_early_write in [true, true, true, true, false, false] {
+            node.reserve(OLD, LONG_RUN_MS);
+            if has_early_write {
+                let mut early = node.plain_write();
+                assert!(!node.blocks(&mut early));
+            }
+            node.advance(LONG_RUN_MS / 2);
+            holds.push(node.holds_up_a_write(OLD));
+        }
+        assert_eq!(holds, [true, true, false, false, true, false]);
+    }
+
+    #[test]
+    fn the_counts_of_old_transactions_are_forgotten() {
+        let mut node = Node::new();
+        for id in 1..2 * MAX_REMEMBERED as u64 {
+            node.reserve(id, SHORT_RUN_MS);
+            assert!(node.holds_up_a_write(id));
+        }
+        assert_eq!(node.table.holds.len(), MAX_REMEMBERED);
+    }
+}
