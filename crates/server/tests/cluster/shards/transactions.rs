@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_replica::Replicator as _;
 use firn_service::Caller;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
 use firn_testkit::server::{Fate, Store};
@@ -351,4 +352,50 @@ async fn a_scan_loop_in_a_script_fetches_each_large_page_once() {
     assert_eq!(resp.run(&["EVAL", script, "0", "300"]).await.int(), 3_000);
     let large = calls.load(Ordering::Relaxed);
     assert!(4 * large < 3 * small, "{large} and {small} calls");
+}
+
+/// The usual "store an object, and add its ID to an index". Each transaction reads another part of the collection.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn transactions_that_add_to_a_large_collection_share_their_commits() {
+    const CLIENTS: usize = 100;
+    const ROUNDS: usize = 3;
+    const ELEMENTS: usize = 10_000;
+    let store = Store::configured(&[1, 1], |_, config| {
+        config.request_timeout = Duration::from_secs(240);
+    })
+    .await;
+    store.move_range("default", "m", "", 1).await;
+    let mut clients = join_all((0..CLIENTS).map(|_| store.resp((0, 0)))).await;
+    let log_entries = || -> u64 {
+        let last_index = |at| store.node(at).node().status().last_index.unwrap();
+        store.all_nodes().into_iter().map(last_index).sum()
+    };
+    let scattered = |n: usize| (n as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    for (add, count, words) in [
+        ("SADD set", "SCARD set", 1),
+        ("HSET hash", "HLEN hash", 2),
+        ("ZADD zset", "ZCOUNT zset -inf +inf", 2),
+    ] {
+        let element = |n: usize| vec![scattered(n).to_string(); words].join(" ");
+        fill(&mut clients[0], add, ELEMENTS, element).await;
+        let entries_before = log_entries();
+        for round in 0..ROUNDS {
+            let store_object = async |(client, resp): (usize, &mut Resp)| {
+                let n = ELEMENTS + round * CLIENTS + client;
+                let object = format!("SET a/{n} v");
+                let other_object = format!("SET z/{n} v");
+                let index = format!("{add} {}", element(n));
+                let executed = multi(resp, &[&object, &other_object, &index]).await;
+                assert_eq!(executed, Reply::Array(vec![ok(), ok(), Reply::Int(1)]));
+            };
+            join_all(clients.iter_mut().enumerate().map(store_object)).await;
+        }
+        // A transaction that commits alone takes at least three.
+        let entries = log_entries() - entries_before;
+        assert!(entries < (CLIENTS * ROUNDS) as u64, "{add}: {entries}");
+        let total = (ELEMENTS + CLIENTS * ROUNDS) as i64;
+        assert_eq!(clients[0].line(count).await, Reply::Int(total));
+    }
+    assert_no_problems(&store).await;
 }

@@ -21,7 +21,7 @@ const KEYS_AHEAD: usize = 512;
 const FIRST_PAGE_SUBKEYS: u64 = 64;
 const MAX_LOOKUP_SUBKEYS: u64 = 256;
 const MAX_SCAN_SUBKEYS: u64 = 16_384;
-const MAX_PAGE_BYTES: u64 = 1 << 20;
+pub(super) const MAX_PAGE_BYTES: u64 = 1 << 20;
 /// The pages of collections are dropped when they exceed their part of the budget, taken within these bounds. They can
 /// be fetched again.
 const MIN_SUBKEY_BYTES: usize = 4 << 20;
@@ -76,7 +76,7 @@ pub(super) struct Origin {
     metadata: Option<(Bytes, SeqNo)>,
     /// Its number of elements.
     count: u64,
-    /// Pages that do not overlap, by their first key.
+    /// By their first key. Pages that were fetched together may overlap, and agree where they do.
     pages: BTreeMap<Vec<u8>, Arc<Page>>,
     fetches: u32,
 }
@@ -158,6 +158,8 @@ pub(super) struct Cache {
     /// By their ID.
     pub(super) collections: BTreeMap<u64, Origin>,
     subkey_bytes: usize,
+    /// Whether pages of collections were dropped for lack of memory.
+    pub(super) has_dropped_pages: bool,
     entry_bytes: usize,
     /// The first keys of each scan, and how often they have been fetched.
     scans: BTreeMap<ScanName, (Arc<Page>, u32)>,
@@ -290,6 +292,7 @@ impl Cache {
                 .values_mut()
                 .for_each(|origin| origin.pages.clear());
             self.subkey_bytes = page.bytes();
+            self.has_dropped_pages = true;
         }
         if let Some(origin) = self.collections.get_mut(&id) {
             origin.fetches += 1;

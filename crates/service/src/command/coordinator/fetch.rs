@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::command::coordinator::Coordinator;
-use crate::command::coordinator::cache::{Cache, Fetched, Need, Origin};
+use crate::command::coordinator::cache::{Cache, Fetched, MAX_PAGE_BYTES, Need, Origin};
 
 /// The most keys in one call.
 const MAX_CALL_KEYS: usize = 4_096;
@@ -221,18 +221,30 @@ impl Reads {
         )
     }
 
-    /// Fetches for several requests at once. Of needs whose fetches could overlap, only the first is met.
+    /// Fetches for several requests at once. Of needs that begin with the same key, only the first is met.
     pub(super) async fn fetch_all(&self, mut needs: Vec<Need>) -> Result<()> {
-        let mut collections = BTreeSet::new();
+        let mut pages = BTreeMap::<u64, BTreeSet<_>>::new();
         let mut first_keys = BTreeSet::new();
         let mut has_other = false;
         needs.retain(|need| match need {
             Need::Entries(ns, keys, _) => first_keys.insert((ns.id(), keys.first().cloned())),
-            Need::Subkeys(id, ..) => collections.insert(*id),
+            Need::Subkeys(id, _, call) => {
+                let page = (call.span.start.clone(), call.span.end.clone(), call.reverse);
+                pages.entry(*id).or_default().insert(page)
+            }
             Need::Keys(_) | Need::Count(_) | Need::Thread => {
                 !std::mem::replace(&mut has_other, true)
             }
         });
+        for need in &mut needs {
+            // Each fetch reads ahead. Those of one collection together take no more memory than a single one.
+            if let Need::Subkeys(id, _, call) = need
+                && let Some(pages) = pages.get(id)
+                && pages.len() > 1
+            {
+                call.demand = call.demand.up_to(MAX_PAGE_BYTES / pages.len() as u64);
+            }
+        }
         let mut fetches = Vec::with_capacity(needs.len());
         for need in needs {
             fetches.push(self.fetch(need));

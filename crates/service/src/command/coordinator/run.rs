@@ -73,6 +73,19 @@ impl Group {
         self.members.len() > 1
     }
 
+    /// After how many restarts the attempt counts as slow, so that its members go on alone.
+    ///
+    /// What a member must fetch can depend on the writes of those before it: a large sorted set reads a node of its
+    /// rank index whenever a buffer overflows. One more restart for each member costs less than a commit for each,
+    /// unless the attempt has to fetch the same pages again.
+    fn quick_restarts(&self, reads: &Reads) -> u32 {
+        if reads.cache.lock().has_dropped_pages {
+            return QUICK_RESTARTS;
+        }
+        let other_members = self.members.len() as u32 - 1;
+        QUICK_RESTARTS + other_members
+    }
+
     fn without_answers(&self) -> Answers {
         self.members.iter().map(|_| None).collect()
     }
@@ -465,7 +478,7 @@ impl Coordinator {
             match attempted {
                 Ok(_) if !needs.is_empty() => {
                     let needs_thread = needs.iter().any(|need| matches!(need, Need::Thread));
-                    history.is_slow |= restarts >= QUICK_RESTARTS || needs_thread;
+                    history.is_slow |= restarts >= group.quick_restarts(reads) || needs_thread;
                     let stays = |need| group.stays_within_shards(need, reads);
                     if !needs.iter().all(stays) && !history.prepare_long_wait(group) {
                         return Ok(Ok(Attempted::TooSlow));
