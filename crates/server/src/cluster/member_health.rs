@@ -1,5 +1,5 @@
 //! Failure detection for operators: which members are live, suspect or dead, and how many more failures the cluster
-//! tolerates. Raft does not use the result.
+//! tolerates.
 //!
 //! Every node pings all other members over the peer connections. Times are multiples of the election timeout. A member
 //! is *suspect* after [`SUSPECT_AFTER`] of them without a response, or if it is not ready while the leader is. It is
@@ -9,9 +9,14 @@
 //! a node adopts that view while it is fresh. Otherwise, and if the leader runs a release that refuses pings, a node
 //! reports what it observes itself.
 //!
+//! Raft does not notice one kind of *asymmetric partition*. A leader behind a firewall that rejects incoming
+//! connections still sends heartbeats, so nobody campaigns, but no follower can forward a request to it. So each reply
+//! also lists the members that the node has failed to ping. A leader hands over once a quorum of voters that reach each
+//! other keeps listing it. Without such a quorum it stays, because no successor would do better.
+//!
 //! A reply is a [`Report`] in JSON. Different releases exchange it: new fields need a default.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,6 +64,8 @@ struct Report {
     /// The leader's view of all members. Empty on other nodes.
     members: Vec<MemberHealth>,
     progress: Progress,
+    /// The members that have not answered its last ping.
+    unreached: BTreeSet<NodeId>,
 }
 
 impl Report {
@@ -77,6 +84,15 @@ struct Observation {
     report: Report,
     /// When `report` last changed.
     reported_at: Instant,
+    /// In how many replies in a row the member has said that it does not reach this node.
+    complaints: u32,
+}
+
+impl Observation {
+    /// Whether this node can call the member, but the member cannot call this node.
+    fn is_one_way(&self) -> bool {
+        self.complaints >= SUSPECT_AFTER
+    }
 }
 
 type Observations = BTreeMap<NodeId, Observation>;
@@ -84,6 +100,8 @@ type Observations = BTreeMap<NodeId, Observation>;
 /// Pings the other members and assesses their health.
 #[derive(Debug)]
 pub(super) struct MemberMonitor {
+    /// The ID of this node.
+    node: NodeId,
     /// The pause between rounds.
     pub(super) interval: Duration,
     observations: Mutex<Observations>,
@@ -100,8 +118,9 @@ pub(super) struct MemberMonitor {
 }
 
 impl MemberMonitor {
-    pub(super) fn new(election_timeout: Duration) -> Self {
+    pub(super) fn new(node: NodeId, election_timeout: Duration) -> Self {
         Self {
+            node,
             interval: election_timeout.max(MIN_INTERVAL),
             observations: Mutex::default(),
             report: Mutex::default(),
@@ -165,6 +184,7 @@ impl MemberMonitor {
                 standby_lag_ms: *self.standby_lag_ms.lock(),
                 members,
                 progress: std::mem::take(&mut report.progress),
+                unreached: std::mem::take(&mut report.unreached),
             };
             report.publish(node);
         }
@@ -178,9 +198,47 @@ impl MemberMonitor {
             let peer = Peer { id, address };
             let began = Instant::now();
             let reply = node.ping(&peer, self.interval * PING_TIMEOUT).await;
+            let unreached = reply.is_err().then_some(id);
             self.observe(id, began, reply.ok());
+            unreached
         });
-        join_all(pings).await;
+        let unreached = join_all(pings).await.into_iter().flatten().collect();
+        let mut report = self.report.lock();
+        if report.unreached != unreached {
+            report.unreached = unreached;
+            report.publish(node);
+        }
+    }
+
+    /// Whether this node should give up the lead, because a quorum of voters reaches each other but not this node.
+    pub(super) fn is_cut_off_from_callers(&self, status: &Status) -> bool {
+        let observations = self.observations.lock();
+        let has_quorum_without_this_node = |voters: &BTreeSet<NodeId>| {
+            let could_lead = |id: &&NodeId| {
+                let Some(seen) = observations.get(id) else {
+                    return false;
+                };
+                let reached = voters.difference(&seen.report.unreached).count();
+                seen.is_one_way() && reached > voters.len() / 2
+            };
+            voters.iter().filter(could_lead).count() > voters.len() / 2
+        };
+        let mut configurations = status.membership.voters.iter();
+        status.leader == Some(self.node) && configurations.all(has_quorum_without_this_node)
+    }
+
+    /// The problem of this node, if it can call other members and none of those can call it.
+    fn problem_with_callers(&self, status: &Status, observations: &Observations) -> Option<String> {
+        let is_recent = |at: Instant| at.elapsed() < self.interval * SUSPECT_AFTER;
+        let all = observations.values();
+        let responding = Vec::from_iter(all.filter(|it| it.responded_at.is_some_and(is_recent)));
+        if responding.is_empty() || !responding.iter().all(|seen| seen.is_one_way()) {
+            return None;
+        }
+        let address = &status.membership.nodes.get(&self.node)?.address;
+        Some(format!(
+            "no other node can call it at {address}; check its firewall and advertise_peer"
+        ))
     }
 
     /// Records the outcome of a ping.
@@ -191,9 +249,18 @@ impl MemberMonitor {
             responded_at: None,
             report: Report::default(),
             reported_at: began,
+            complaints: 0,
         });
-        let Some(reply) = reply else { return };
+        let Some(reply) = reply else {
+            observation.complaints = 0;
+            return;
+        };
         let report: Report = serde_json::from_slice(&reply).unwrap_or_default();
+        observation.complaints = if report.unreached.contains(&self.node) {
+            observation.complaints.saturating_add(1)
+        } else {
+            0
+        };
         observation.responded_at = Some(Instant::now());
         if report.round != observation.report.round {
             observation.reported_at = Instant::now();
@@ -242,6 +309,11 @@ impl MemberMonitor {
                 member.voter = voter;
                 member.version = version.or(member.version.take());
             }
+        }
+        if let Some(problem) = self.problem_with_callers(status, &observations)
+            && let Some(own) = members.iter_mut().find(|it| it.node == self.node)
+        {
+            own.problems.push(problem);
         }
         // A leader that is ready has just been confirmed by a quorum. One with a stalled disk still leads.
         let leads = |id| unready(id).is_none_or(|reason| reason.starts_with(SLOW_DISK));
@@ -427,7 +499,7 @@ mod tests {
 
     /// A monitor to which the nodes in `dead` have stopped responding. The others run a release that refuses pings.
     async fn monitor(dead: &[u64]) -> MemberMonitor {
-        let monitor = MemberMonitor::new(INTERVAL);
+        let monitor = MemberMonitor::new(1, INTERVAL);
         (2..=6).for_each(|id| monitor.observe(id, Instant::now(), Some(Bytes::new())));
         tokio::time::advance(INTERVAL * DEAD_AFTER).await;
         for id in (2..=6).filter(|id| !dead.contains(id)) {
@@ -489,6 +561,57 @@ mod tests {
             let health = monitor.assess(&status(&[&[1, 2, 3]], Some(1)), None);
             let says_so = health.summary.ends_with("so writes fail.");
             assert_eq!(says_so, are_writes_stopped, "{}", health.summary);
+        }
+    }
+
+    /// Lets each of these members reply once, and say which members it does not reach.
+    fn hear(monitor: &MemberMonitor, replies: &[(u64, &[u64])]) {
+        for (id, unreached) in replies {
+            let report = Report {
+                unreached: unreached.iter().copied().collect(),
+                ..Report::default()
+            };
+            let reply = serde_json::to_vec(&report).unwrap();
+            monitor.observe(*id, Instant::now(), Some(reply.into()));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_hands_over_only_to_a_quorum_that_reaches_each_other_but_not_the_leader() {
+        let three: &[&[u64]] = &[&[1, 2, 3]];
+        let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
+        let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2]];
+        let both: &[(u64, &[u64])] = &[(2, &[1]), (3, &[1])];
+        for (voters, replies, hands_over, is_blamed) in [
+            (three, both, true, true),
+            (three, &[(2, &[1]), (3, &[])], false, false),
+            (three, &[(2, &[1, 3]), (3, &[1, 2])], false, true),
+            (three, &[(2, &[1, 3])], false, true),
+            (three, &[(2, &[1]), (4, &[1])], false, true),
+            (five, &[(2, &[1, 4, 5]), (3, &[1, 4, 5])], false, true),
+            (
+                five,
+                &[(2, &[1]), (3, &[1]), (4, &[1]), (5, &[])],
+                true,
+                false,
+            ),
+            (joint, both, false, true),
+        ] {
+            let status = status(voters, Some(1));
+            let monitor = MemberMonitor::new(1, INTERVAL);
+            for _ in 0..SUSPECT_AFTER {
+                assert!(!monitor.is_cut_off_from_callers(&status));
+                hear(&monitor, replies);
+            }
+            let summary = monitor.assess(&status, None).summary;
+            let found = (
+                monitor.is_cut_off_from_callers(&status),
+                summary.contains("On node 1, no other node can call it"),
+            );
+            assert_eq!(found, (hands_over, is_blamed), "{replies:?}: {summary}");
+
+            hear(&monitor, &[(2, &[])]);
+            assert!(!monitor.is_cut_off_from_callers(&status));
         }
     }
 

@@ -212,7 +212,7 @@ pub(crate) fn start(
                 firn_replica::Error::Failed(format!("cannot create the runtime: {error}"))
             })?,
     };
-    let member_monitor = MemberMonitor::new(options.timing.election_max);
+    let member_monitor = MemberMonitor::new(options.id, options.timing.election_max);
     let probe_timeout = PROBE_TIMEOUT.max(2 * options.timing.election_max);
     let thread = Node::start_thread(options, node_env, runtime)?;
     let node = thread.node().clone();
@@ -768,6 +768,16 @@ async fn monitor_members(weak: Weak<Cluster>, task: Task) {
         monitor
             .run_round(&cluster.node, round, unready_reason)
             .await;
+        if monitor.is_cut_off_from_callers(&cluster.node.status())
+            && let Some(successor) = cluster.node.successor()
+        {
+            tracing::warn!(
+                "the other voters cannot call this node, so it gives up the lead; check its firewall and \
+                 advertise_peer"
+            );
+            // No new leader can call this node to confirm that. If the transfer fails, the next round repeats it.
+            let _ = cluster.transfer(Some(successor)).await;
+        }
         // A member that is down is not a failure of this task.
         task.skip();
         let interval = monitor.interval;

@@ -204,3 +204,28 @@ async fn failed_snapshots_and_engine_errors_after_a_snapshot_are_reported() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn a_leader_that_nobody_can_call_hands_over() {
+    let timeout = std::time::Duration::from_millis(500);
+    let cluster = Store::three_nodes_with(|config| config.election_timeout = timeout).await;
+    expect(&cluster, &[0, 1, 2], "healthy", 1, ["live"; 3]).await;
+    lead(&cluster, 0).await;
+    cluster.deafen(0);
+    expect(&cluster, &[1, 2], "degraded", 0, [DOWN, "live", "live"]).await;
+    for at in [1, 2] {
+        eventually("a healthy node takes a write", async || {
+            let written = cluster.send(at, "PUT", "/v1/keys/k", &[], b"v").await;
+            written.status == 204
+        })
+        .await;
+    }
+    eventually("the old leader names the cause", async || {
+        let status = cluster.send(0, "GET", "/v1/status", &[], b"").await;
+        status.text().contains("no other node can call it")
+    })
+    .await;
+    cluster.plug(0);
+    expect(&cluster, &[0, 1, 2], "healthy", 1, ["live"; 3]).await;
+}
