@@ -1,7 +1,6 @@
 """arq with results, a delayed job and one that asks to be tried again."""
 
 import asyncio
-import os
 
 import jobs
 from arq import Retry, create_pool
@@ -11,9 +10,6 @@ from redis.backoff import ExponentialBackoff
 from redis.exceptions import ConnectionError
 
 CONCURRENCY = 8
-# A move of a watched key aborts EXEC, and arq takes that for a duplicate. See docs/guides/queue.md.
-ENQUEUE_TRIES = 5 if "RANGES_MOVE" in os.environ else 1
-refusals = []
 
 
 async def job(context, n):
@@ -38,25 +34,17 @@ class WorkerSettings:
     job_timeout = 5
 
 
-async def enqueue(redis, *arguments, **options):
-    for _ in range(ENQUEUE_TRIES):
-        if queued := await redis.enqueue_job(*arguments, **options):
-            return queued
-        refusals.append(arguments)
-    raise AssertionError(f"the new job {arguments} was refused as a duplicate")
-
-
 async def main():
     redis = await create_pool(WorkerSettings.redis_settings)
-    sent = [await enqueue(redis, "job", n, _job_id=f"job-{n}") for n in range(jobs.COUNT)]
+    sent = [await redis.enqueue_job("job", n, _job_id=f"job-{n}") for n in range(jobs.COUNT)]
     assert await redis.enqueue_job("job", 0, _job_id="job-0") is None, "a job is queued once"
-    later = await enqueue(redis, "flaky", _defer_by=0.5)
+    later = await redis.enqueue_job("flaky", _defer_by=0.5)
     with jobs.worker("arq", "arq_jobs.WorkerSettings"):
         said = await asyncio.to_thread(jobs.wait, CONCURRENCY)
         assert [await one.result(timeout=30) for one in sent] == [n * 2 for n in range(jobs.COUNT)]
         assert await later.result(timeout=30) == 3
     assert await redis.queued_jobs() == []
-    print(f"{said}, {len(refusals)} enqueued again after a move" if refusals else said)
+    print(said)
 
 
 if __name__ == "__main__":

@@ -137,7 +137,6 @@ start_moves() { # a node of shard 0, one of shard 1
     : >"$data/moves"
     "$mover" move-ranges "127.0.0.1:$(field "$1" http)" "127.0.0.1:$(field "$2" http)" "$data/keys" >"$data/moves" 2>&1 &
     moving=$!
-    export RANGES_MOVE=yes
     within 600 grep -q '^ready' "$data/moves" || { cat "$data/moves"; exit 1; }
 }
 stop_moves() {
@@ -225,7 +224,7 @@ judge() { # name command...
 against() { # server, name, command...
     server=$1
     shift
-    unset MIDWAY PORTS FAILOVER RANGES_MOVE
+    unset MIDWAY PORTS FAILOVER
     started= watcher=
     "start_$server"
     case $server in

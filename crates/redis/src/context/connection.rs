@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use firn_engine::{SeqNo, Ticket};
+use firn_replica::shard::ShardId;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::Batch;
 
@@ -31,8 +32,9 @@ pub struct Watched {
     /// If it was absent: a version of the store at which it was, so that a later write can be found even if the key
     /// has been deleted again. `None` if the leader could not use that.
     pub absent_at: Option<SeqNo>,
-    /// The shard whose version that is. `None` stands for this node's.
-    pub absent_in: Option<firn_replica::shard::ShardId>,
+    /// In a sharded store: the key's owner, and that shard's version when the key was read. If this is `None`,
+    /// `absent_at` is a version of this node's shard.
+    pub read_at: Option<(ShardId, SeqNo)>,
     /// Set if it is a stream, whose consumer groups may change.
     pub stream: Option<WatchedStream>,
     /// Whether this client has written the key since `WATCH`, even if the key is back in its old state.
@@ -47,10 +49,17 @@ impl Watched {
             key,
             version,
             absent_at: None,
-            absent_in: None,
+            read_at: None,
             stream: None,
             touched: false,
         }
+    }
+
+    /// Watches the key from the version `at` of a shard on. It had this `version` then, or was absent.
+    pub fn restart_at(&mut self, shard: ShardId, at: SeqNo, version: Option<SeqNo>) {
+        self.version = version;
+        self.absent_at = version.is_none().then_some(at);
+        self.read_at = Some((shard, at));
     }
 }
 

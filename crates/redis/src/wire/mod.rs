@@ -281,7 +281,7 @@ pub fn decode_request(
                 key,
                 version: version.checked_sub(1).map(SeqNo),
                 absent_at: absent_at.checked_sub(1).map(SeqNo),
-                absent_in: None,
+                read_at: None,
                 stream: None,
                 touched: false,
             }),

@@ -34,7 +34,7 @@ async fn commands_run_alone_and_as_a_transaction() {
         key: b"n".to_vec(),
         version: None,
         absent_at: None,
-        absent_in: None,
+        read_at: None,
         stream: None,
         touched: false,
     });
@@ -66,7 +66,7 @@ async fn a_request_round_trips_in_both_versions() {
         key: b"w".to_vec(),
         version: Some(SeqNo(7)),
         absent_at: None,
-        absent_in: None,
+        read_at: None,
         stream: None,
         touched: false,
     });

@@ -30,6 +30,7 @@ pub use firn_store::store::Parts;
 use crate::command::blocking::Waiters;
 use crate::command::coordinator::Coordinator;
 use crate::command::coordinator::absences::{BeginWatchCall, CheckAbsencesCall};
+use crate::command::coordinator::moved_watches::TraceKeysCall;
 use crate::command::counts::{CountCall, KeyCounter, KeyspaceCall};
 use crate::command::forward::Forwarder;
 use crate::command::publish::{PublishCall, Publisher};
@@ -96,6 +97,7 @@ impl Inner {
         rpc.register::<KeyspaceCall>(&self.key_counter);
         rpc.register::<BeginWatchCall>(&self.coordinator);
         rpc.register::<CheckAbsencesCall>(&self.coordinator);
+        rpc.register::<TraceKeysCall>(&self.coordinator);
         rpc.register::<CommandCall>(&self.command_router);
         rpc.register::<SearchCall>(&self.command_router);
         rpc.register::<PhaseCall>(&self.command_router);

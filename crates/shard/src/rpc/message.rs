@@ -72,6 +72,8 @@ pub mod kind {
     pub const BEGIN_WATCH: u8 = 107;
     /// Asks whether watched keys have stayed absent.
     pub const CHECK_ABSENCES: u8 = 108;
+    /// Asks whether watched keys have moved, and where to.
+    pub const TRACE_KEYS: u8 = 109;
 
     // The catalog and administration: 30 to 39.
     pub(crate) const CATALOG_KINDS: std::ops::Range<u8> = 30..40;

@@ -95,12 +95,7 @@ async fn watch(
     let mut noted = None;
     if service.shards().members.shard_identity().is_some() {
         let keys = keys.iter().map(|key| key.clone().into()).collect();
-        noted = Some(
-            service
-                .coordinator()
-                .versions_over_shards(&ns, keys)
-                .await?,
-        );
+        noted = Some(service.coordinator().watch_over_shards(&ns, keys).await?);
     }
     let (mut watched, mut writes) = (Vec::new(), Vec::new());
     for (at, (key, amount)) in keys.into_iter().zip([-7, 7]).enumerate() {
@@ -113,10 +108,10 @@ async fn watch(
             .parse()
             .expect("a balance");
         writes.push(command(&["set", &key, &(balance + amount).to_string()]));
-        let version = noted
-            .as_ref()
-            .map_or(Some(entry.version), |noted| noted[at]);
-        watched.push(Watched::new(ns.clone(), key.into(), version));
+        watched.push(match &noted {
+            Some(noted) => noted[at].clone(),
+            None => Watched::new(ns.clone(), key.into(), Some(entry.version)),
+        });
     }
     Ok((watched, writes))
 }

@@ -1,10 +1,13 @@
 //! Asks the changefeed what has happened to keys since a version.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use firn_engine::watch::Step;
-use firn_engine::{Change, Db, SeqNo, WatchOptions};
+use firn_engine::{Change, Db, SeqNo, Watch, WatchBatch, WatchOptions};
 use firn_io::nowait::allow_waiting;
+use firn_replica::shard::rows::{self, StepRow};
+use firn_replica::shard::{PieceState, ShardId, Span};
 
 /// A search reads at most this many batches, because its transaction holds latches meanwhile.
 const MAX_BATCHES: usize = 1_000_000;
@@ -22,16 +25,26 @@ pub fn has_change(
         return Some(false);
     }
     let options = WatchOptions::from(SeqNo(since.0 + 1)).namespace(namespace);
-    let mut watch = db.watch(options).ok()?;
+    let watch = db.watch(options).ok()?;
+    has_batch(db, watch, last, &mut |batch| {
+        batch.events().any(|event| is_wanted(&event.change))
+    })
+}
+
+/// Reads a watch up to the version `last`, or until a batch `is_wanted`. `None` if the changefeed cannot tell.
+fn has_batch(
+    db: &Db,
+    mut watch: Watch,
+    last: SeqNo,
+    is_wanted: &mut dyn FnMut(&WatchBatch) -> bool,
+) -> Option<bool> {
     let mut has_synced = false;
     for _ in 0..MAX_BATCHES {
         if watch.next_version() > last {
             break;
         }
         match watch.step().ok()? {
-            Step::Batch(batch) if batch.events().any(|event| is_wanted(&event.change)) => {
-                return Some(true);
-            }
+            Step::Batch(batch) if is_wanted(&batch) => return Some(true),
             Step::Batch(_) | Step::Passed => {}
             Step::CaughtUp if has_synced => break,
             // The changefeed has buffered writes only once they are durable.
@@ -44,14 +57,76 @@ pub fn has_change(
     (watch.next_version() > last).then_some(false)
 }
 
-/// Whether a key may have been written after the first of these versions, and up to the last. Blocks.
-///
-/// A delete of the key counts, because it is all that remains of a transaction that creates and deletes it. Redis
-/// commands write no delete for a key that is absent. A range delete does not count.
+/// Whether a key may have been written after the first of these versions, and up to the last. That includes a key
+/// that has left this shard meanwhile. Blocks.
 pub fn may_have_written(db: &Db, namespace: &str, key: &[u8], versions: Range<SeqNo>) -> bool {
-    let is_write = |change: &Change<'_>| match *change {
-        Change::Put { key: written, .. } | Change::Delete { key: written } => written == key,
-        Change::DeleteRange { .. } | Change::DropNamespace => false,
-    };
-    has_change(db, namespace, versions.start, versions.end, is_write) != Some(false)
+    let keys = BTreeMap::from([(key, versions.start)]);
+    let moves = moves_unless_written(db, namespace, keys, versions.end);
+    moves.is_none_or(|moves| !moves.is_empty())
+}
+
+/// The shard to which keys have moved, and a version of that shard from before it took writes of them.
+pub type Destination = (ShardId, SeqNo);
+
+/// Follows each key from its version up to `last`, or until it leaves this shard. Returns those that have left. `None`
+/// if one of the keys may have been written before that. Blocks.
+///
+/// A delete of a key counts, because it is all that remains of a transaction that creates and deletes it. Redis
+/// commands write no delete for a key that is absent. A range delete does not count.
+pub fn moves_unless_written<'k>(
+    db: &Db,
+    namespace: &str,
+    mut keys: BTreeMap<&'k [u8], SeqNo>,
+    last: SeqNo,
+) -> Option<BTreeMap<&'k [u8], Destination>> {
+    let mut moves = BTreeMap::new();
+    let first = keys.values().copied().min().unwrap_or(last);
+    if last <= first {
+        return Some(moves);
+    }
+    let watch = db.watch_without_copies(Some(SeqNo(first.0 + 1))).ok()?;
+    let mut is_written = false;
+    has_batch(db, watch, last, &mut |batch| {
+        let mut events = batch.events().filter(|event| event.namespace == namespace);
+        if let Some((span, destination)) = release_in(batch) {
+            if events.next().is_some() {
+                let has_left =
+                    |key: &&[u8], since: &mut SeqNo| *since < batch.version() && span.contains(key);
+                let left = keys.extract_if(.., has_left);
+                moves.extend(left.map(|(key, _)| (key, destination)));
+            }
+            return keys.is_empty();
+        }
+        is_written = events.any(|event| match event.change {
+            Change::Put { key, .. } | Change::Delete { key } => {
+                keys.get(key).is_some_and(|since| *since < event.version)
+            }
+            Change::DeleteRange { .. } | Change::DropNamespace => false,
+        });
+        is_written
+    })?;
+    if is_written { None } else { Some(moves) }
+}
+
+/// If this batch is the step by which the source of a move gives up keys: those keys, and where they go.
+fn release_in(batch: &WatchBatch) -> Option<(Span, Destination)> {
+    let mut causes = None;
+    for event in batch.events() {
+        let (rows::NAMESPACE, Change::Put { key, value, .. }) = (event.namespace, event.change)
+        else {
+            continue;
+        };
+        if key == rows::STEP.as_bytes() {
+            causes = Some(rows::decode::<StepRow>(value)?.causes);
+        } else if key == rows::OUTGOING.as_bytes() {
+            let outgoing: PieceState = rows::decode(value)?;
+            if !outgoing.is_released {
+                return None;
+            }
+            let target = outgoing.piece.peer;
+            let version = causes?.get(&target).copied().unwrap_or(SeqNo::ZERO);
+            return Some((outgoing.piece.span, (target, version)));
+        }
+    }
+    None
 }

@@ -10,6 +10,7 @@ mod identity;
 mod isolation;
 mod large_moves;
 mod lost_replies;
+mod moved_watches;
 mod mover;
 mod notifications;
 mod ops;

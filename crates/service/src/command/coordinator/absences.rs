@@ -1,10 +1,11 @@
-//! `WATCH` of absent keys over shards.
+//! Begins a `WATCH` over shards, and checks its absent keys.
 //!
 //! A key that is created and deleted again looks the same afterwards. So `WATCH` notes its owner and that shard's
 //! version, and `EXEC` has the owner search the writes since. A shard that runs the whole transaction does that itself.
-//! A coordinator asks, and then validates the key like a [scanned range](super::ranges).
+//! A coordinator asks, and then validates the key like a [scanned range](firn_shard::commit::ranges).
 //!
-//! A key that has moved counts as changed. A shard before format version 6 gives no version, and is not asked.
+//! Here a key that has moved counts as changed, and [`moved_watches`](super::moved_watches) then looks closer. A shard
+//! before format version 6 gives no version, and is not asked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use firn_api::code::Code;
 use firn_engine::{ReadSet, SeqNo};
 use firn_redis::Watched;
 use firn_replica::shard::{ShardId, ShardView, Span};
+use firn_replica::tasks::try_join_all;
 use firn_replica::transport::BoxFuture;
 use firn_replica::wire_struct;
 use firn_shard::commit::ranges::{ScannedRange, ScannedRanges};
@@ -161,65 +163,93 @@ impl Coordinator {
         keys: Vec<Vec<u8>>,
     ) -> BoxFuture<'a, Result<Vec<Watched>>> {
         Box::pin(async move {
-            let found = self.metadata_over_shards(ns, keys.clone()).await?;
-            let now_ms = self.store.time_ms();
             let mut watched = Vec::with_capacity(keys.len());
-            let mut may_be_absent = Vec::with_capacity(keys.len());
-            for (key, found) in keys.into_iter().zip(found) {
-                let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-                may_be_absent.push(found.is_none_or(|(_, expires_at_ms)| is_due(expires_at_ms)));
-                let version = found.map(|(version, _)| version);
-                watched.push(Watched::new(ns.clone(), key, version));
+            for key in keys {
+                ns.need(Right::Read, &key)?;
+                self.store.check_size(&key, 0)?;
+                watched.push(Watched::new(ns.clone(), key, None));
             }
+            self.store
+                .catch_up_with_namespace(ns.name(), Consistency::Linearizable)
+                .await?;
             let mut retry = Retry::new(&self.router);
-            loop {
-                let marked = watched.iter_mut().zip(&may_be_absent);
-                let absent = marked.filter_map(|(key, is_marked)| is_marked.then_some(key));
-                match self.record_absences(ns, absent.collect()).await {
-                    Ok(()) => return Ok(watched),
-                    Err(error) => retry.reroute(&self.router, error).await?,
-                }
+            while let Err(error) = self.read_at_owners(ns, &mut watched).await {
+                retry.reroute(&self.router, error).await?;
             }
+            Ok(watched)
         })
     }
 
-    /// Reads keys again that are absent or due to expire, and notes the versions of their shards.
-    async fn record_absences(&self, ns: &ScopedNamespace, keys: Vec<&mut Watched>) -> Result<()> {
+    async fn read_at_owners(&self, ns: &ScopedNamespace, watched: &mut [Watched]) -> Result<()> {
         let state = self.members.shard_state()?;
         let mut by_shard = BTreeMap::<ShardId, Vec<&mut Watched>>::new();
-        for absent in keys {
-            let shard = self.router.owner_of(&state, &ns.namespace, &absent.key)?;
-            by_shard.entry(shard).or_default().push(absent);
+        for watched in watched {
+            let shard = self.router.owner_of(&state, &ns.namespace, &watched.key)?;
+            by_shard.entry(shard).or_default().push(watched);
         }
-        for (shard, absent) in by_shard {
-            let call = BeginWatchCall {
-                namespace: ns.name().to_owned(),
-                keys: absent.iter().map(|it| it.key.clone().into()).collect(),
-            };
-            let (at, versions) = match self.rpc.call_shard(shard, &call).await {
-                Ok(Some(reply)) => reply,
-                Ok(None) => continue,
-                Err(error) if error.code == Code::Unsupported => continue,
-                Err(error) => return Err(error),
-            };
-            if versions.len() != absent.len() {
-                let detail = format!("shard {shard} did not answer for every key");
-                return Err(Error::new(Code::Internal, detail));
+        let mut reads = Vec::with_capacity(by_shard.len());
+        for (shard, watched) in by_shard {
+            reads.push(self.read_at_owner(shard, ns, watched));
+        }
+        try_join_all(reads).await.map(drop)
+    }
+
+    /// Notes the versions of keys, and that of their shard.
+    async fn read_at_owner(
+        &self,
+        shard: ShardId,
+        ns: &ScopedNamespace,
+        watched: Vec<&mut Watched>,
+    ) -> Result<()> {
+        let call = BeginWatchCall {
+            namespace: ns.name().to_owned(),
+            keys: watched.iter().map(|it| it.key.clone().into()).collect(),
+        };
+        let reply = match self.rpc.call_shard(shard, &call).await {
+            Err(error) if error.code == Code::Unsupported => None,
+            reply => reply?,
+        };
+        let Some((at, versions)) = reply else {
+            // The shard may have a leader of an earlier release.
+            let level = Consistency::Linearizable;
+            let read = self
+                .scanner
+                .read_metadata_over_shards(ns.name(), call.keys, level);
+            for (watched, entry) in watched.into_iter().zip(read.await?) {
+                let version = entry.map(|entry| SeqNo(entry.version));
+                *watched = Watched::new(ns.clone(), watched.key.clone(), version);
             }
-            for (watched, version) in absent.into_iter().zip(versions) {
-                watched.version = version;
-                watched.absent_at = version.is_none().then_some(at);
-                watched.absent_in = version.is_none().then_some(shard);
-            }
+            return Ok(());
+        };
+        if versions.len() != watched.len() {
+            let detail = format!("shard {shard} did not answer for every key");
+            return Err(Error::new(Code::Internal, detail));
+        }
+        for (watched, version) in watched.into_iter().zip(versions) {
+            watched.restart_at(shard, at, version);
         }
         Ok(())
+    }
+
+    /// The shard in which a key is watched, and its version from which on. `None` if it gave no version.
+    pub(super) fn start_of(&self, watched: &Watched) -> Option<(ShardId, SeqNo)> {
+        if watched.read_at.is_some() {
+            return watched.read_at;
+        }
+        let since = watched.absent_at?;
+        Some((self.members.shard_identity()?.shard, since))
     }
 
     /// The shard whose version [`Watched::absent_at`] is.
     pub(crate) fn shard_of_absence(&self, watched: &Watched) -> Option<ShardId> {
         watched.absent_at?;
-        let own = || self.members.shard_identity().map(|identity| identity.shard);
-        watched.absent_in.or_else(own)
+        self.start_of(watched).map(|(shard, _)| shard)
+    }
+
+    /// Whether a shard has left the store, so that it cannot be asked about the keys that it has had.
+    pub(super) fn is_removed(&self, shard: ShardId) -> Result<bool> {
+        let is_own = self.members.shard_state()?.identity.shard == shard;
+        Ok(!is_own && !self.members.other_shards()?.contains(&shard))
     }
 
     /// Returns the absent keys as ranges that must stay unchanged. `None` if one of them may have existed.
@@ -239,15 +269,7 @@ impl Coordinator {
         }
         let mut ranges = ScannedRanges::new();
         for (shard, absences) in by_shard {
-            // The shard that noted the key may have been removed.
-            let state = self.members.shard_state()?;
-            let has_moved = |absence: &Absence| {
-                let namespace = self.store.backend.namespace(&absence.namespace);
-                let owner =
-                    namespace.and_then(|ns| self.router.owner_of(&state, &ns, &absence.key));
-                owner.is_ok_and(|owner| owner != shard)
-            };
-            if absences.iter().any(has_moved) {
+            if self.is_removed(shard)? {
                 return Ok(None);
             }
             let call = CheckAbsencesCall { absences };
@@ -263,39 +285,5 @@ impl Coordinator {
             ranges.insert(shard, call.absences.into_iter().map(as_range).collect());
         }
         Ok(Some(ranges))
-    }
-
-    /// The versions that `WATCH` notes, from the owners of the keys.
-    ///
-    /// # Errors
-    /// Permission denied, key too large, or a shard is unavailable.
-    pub fn versions_over_shards<'a>(
-        &'a self,
-        ns: &'a ScopedNamespace,
-        keys: Vec<Vec<u8>>,
-    ) -> BoxFuture<'a, Result<Vec<Option<SeqNo>>>> {
-        Box::pin(async move {
-            let found = self.metadata_over_shards(ns, keys).await?.into_iter();
-            Ok(found.map(|found| Some(found?.0)).collect())
-        })
-    }
-
-    /// The version and the expiry of each key that exists.
-    async fn metadata_over_shards(
-        &self,
-        ns: &ScopedNamespace,
-        keys: Vec<Vec<u8>>,
-    ) -> Result<Vec<Option<(SeqNo, Option<u64>)>>> {
-        for key in &keys {
-            ns.need(Right::Read, key)?;
-            self.store.check_size(key, 0)?;
-        }
-        let keys = keys.into_iter().map(Bytes::from).collect();
-        let found =
-            self.scanner
-                .read_metadata_over_shards(ns.name(), keys, Consistency::Linearizable);
-        let found = found.await?.into_iter();
-        let found = found.map(|entry| entry.map(|it| (SeqNo(it.version), it.expires_at_ms)));
-        Ok(found.collect())
     }
 }

@@ -16,7 +16,8 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `absences` | finds out whether a watched key has existed since `WATCH` |
+//! | `absences` | begins a `WATCH`, and finds out whether a watched key has existed since |
+//! | `moved_watches` | follows watched keys that have moved |
 //! | `cache` | what a try has fetched, and what it lacks |
 //! | `fetch` | fills the cache |
 //! | `expiries` | converts expiries between the times of the shards |
@@ -42,6 +43,7 @@ mod cache;
 mod expiries;
 mod fetch;
 mod groups;
+pub(crate) mod moved_watches;
 mod queues;
 mod run;
 mod split;

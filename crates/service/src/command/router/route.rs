@@ -72,8 +72,34 @@ impl CommandRouter {
         }
         // Shard by shard, a failure hits only its own commands.
         let mut response = self.run_at_first_owner(caller, request, unblock).await?;
+        if response.is_aborted {
+            response = Box::pin(self.run_after_moves(caller, request, unblock)).await?;
+        }
         response.is_shard_by_shard = gets.is_some();
         Ok(response)
+    }
+
+    /// Runs an aborted transaction again, for as long as moves of its watched keys may be the only cause.
+    async fn run_after_moves(
+        &self,
+        caller: &Caller,
+        request: &Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Result<CommandResponse, CommandError> {
+        let mut request = Arc::clone(request);
+        let mut retry = Retry::new(&self.router);
+        loop {
+            let followed = self.coordinator.follow_moves(&request.watched, &mut retry);
+            let Some(watched) = followed.await? else {
+                return Ok(CommandResponse::aborted());
+            };
+            retry.reroute(&self.router, Error::wrong_shard()).await?;
+            Arc::make_mut(&mut request).watched = watched;
+            let response = self.run_at_first_owner(caller, &request, unblock).await?;
+            if !response.is_aborted {
+                return Ok(response);
+            }
+        }
     }
 
     /// Runs the first step, and those of the next that have the same owner.
@@ -286,14 +312,14 @@ impl CommandRouter {
             .map(|watched| self.owner_at(&state, watched.ns.name(), &watched.key));
         let mut owners = watched.chain(declared.map(owner)).flatten();
         let first_owner = owners.next();
+        let is_catalog = |(name, _): &Position| name == rows::CATALOG_NAMESPACE;
+        let coordinator = if changes_catalog || found.first_key.as_ref().is_some_and(is_catalog) {
+            CATALOG_SHARD
+        } else {
+            state.identity.shard
+        };
         if found.is_split || owners.any(|other| Some(other) != first_owner) {
-            let is_catalog = |(name, _): &Position| name == rows::CATALOG_NAMESPACE;
-            let shard = if changes_catalog || found.first_key.as_ref().is_some_and(is_catalog) {
-                CATALOG_SHARD
-            } else {
-                state.identity.shard
-            };
-            return Ok(Route::Coordinator(shard, step));
+            return Ok(Route::Coordinator(coordinator, step));
         }
         let shard = if let Some((name, key)) = &found.first_key {
             self.owner_at(&state, name, key)?
@@ -305,6 +331,14 @@ impl CommandRouter {
             let key = commands.commands().take(step).find_map(first_key);
             key.map_or(Ok(state.identity.shard), owner)?
         };
+        // A shard can search only its own history for an absent key.
+        let is_watched_elsewhere = |watched| {
+            let noted = self.coordinator.shard_of_absence(watched);
+            noted.is_some_and(|noted| noted != shard)
+        };
+        if request.watched.iter().any(is_watched_elsewhere) {
+            return Ok(Route::Coordinator(coordinator, step));
+        }
         let may_run_scripts = self.redis.scripts().require_enabled().is_ok();
         let stays = |at| {
             let (command, args) = commands.get(at);
@@ -328,14 +362,6 @@ impl CommandRouter {
         count: usize,
         unblock: &Unblock,
     ) -> Sent {
-        let has_moved = |watched| {
-            self.coordinator
-                .shard_of_absence(watched)
-                .is_some_and(|it| it != shard)
-        };
-        if !coordinates && request.watched.iter().any(has_moved) {
-            return Sent::Answered(Ok(CommandResponse::aborted()));
-        }
         let is_own = self
             .members
             .shard_identity()
