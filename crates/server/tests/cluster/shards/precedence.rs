@@ -12,7 +12,8 @@ use crate::monitoring::alerts::sum;
 /// The age and the reservation of a transaction, in milliseconds.
 const OLD: &str = "60000,2500";
 
-/// A new transaction loses a run with this `claim`. Returns whether the next one commits, although `write` begins during it.
+/// A new transaction loses a run with this `claim`. Returns whether the next one commits, although `write` begins
+/// during it.
 async fn wins_against(
     store: &Store,
     login: &[(&str, &str)],
