@@ -21,6 +21,7 @@ interface Stream<Events> {
 
 interface Socket {
   connecting: boolean;
+  destroyed: boolean;
   once(name: 'connect' | 'secureConnect', listener: () => void): void;
   destroy(): void;
 }
@@ -158,6 +159,8 @@ class NodeWire implements Wire {
 
   /** A write that fails before it has a connection has certainly not been applied. */
   private reportConnection(socket: Socket, listener: Listener): void {
+    // Without a route, connecting has already failed.
+    if (socket.destroyed) return;
     if (!socket.connecting) {
       listener.mayHaveSent = true;
       return;

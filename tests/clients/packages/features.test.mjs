@@ -5,7 +5,7 @@ import { once } from 'node:events';
 import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { createRequire } from 'node:module';
-import { createConnection } from 'node:net';
+import { createConnection, Socket } from 'node:net';
 import { beforeEach, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
@@ -109,6 +109,17 @@ test('one stale connection condemns the idle ones', WITH_OWN_POOL, async (contex
   });
   await client.count();
   assert.equal(usedStale, 1);
+});
+
+test('a write that finds no route has not been applied', WITH_OWN_POOL, async (context) => {
+  // Without a route, the socket has failed by the time that the request gets it.
+  context.mock.method(Socket.prototype, 'connect', function () {
+    const error = Object.assign(new Error('no route'), { code: 'ENETUNREACH', syscall: 'connect' });
+    this.connecting = true;
+    process.nextTick(() => this.destroy(error));
+    return this;
+  });
+  await assert.rejects(new Client(DEAD, { timeoutMs: 500 }).put('a', '1'), { code: 'unreachable' });
 });
 
 test('a cancelled call leaves the idle connections open', WITH_OWN_POOL, async (context) => {

@@ -16,8 +16,9 @@ clients/build.sh "$dir"
 
 python3 -m venv --without-pip "$dir/python"
 # The tests control their proxy with httpx, and run the client in the forked workers of gunicorn.
+# uvloop is not the newest, because one test needs a fault that it had.
 python3 -m pip --python "$dir/python/bin/python3" install --quiet --disable-pip-version-check --no-compile \
-  "$dir"/*.whl httpx==0.28.1 gunicorn==27.0.1 gevent==26.9.0 packaging==26.4
+  "$dir"/*.whl httpx==0.28.1 gunicorn==27.0.1 gevent==26.9.0 packaging==26.4 uvloop==0.22.1
 cp examples/*.py "$dir/python"
 
 mkdir "$dir/node"

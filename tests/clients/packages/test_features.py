@@ -6,6 +6,7 @@ import json
 import os
 import socket
 import ssl
+import tempfile
 import threading
 import time
 import unittest
@@ -15,9 +16,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from unittest.mock import patch
 
+import uvloop
 from firn_client import AsyncClient, Batch, Client, ConditionFailed, FirnError, Json, OutcomeUnknown
 from firn_client._http import Connection
-from firn_client._io import BlockingIo, run_blocking
+from firn_client._io import AsyncIo, BlockingIo, run_blocking
 from firn_client._retry import Attempts, Budget, Route, pause_for
 from test_client import PROXY, SERVER, control, keys, script
 
@@ -129,6 +131,31 @@ class Connections(Case):
         server = self.mock(lambda _: COUNT)
         with name_for(deaf.getsockname(), server.server_address) as address:
             self.assertEqual(asyncio.run(AsyncClient(address).count()), 1)
+
+    def test_a_cancelled_connect_under_uvloop_closes_no_file_of_the_program(self):
+        """If uvloop is given a connected socket, a cancellation closes its descriptor twice."""
+
+        async def cancel_after(turns):
+            async with AsyncClient(SERVER) as db:
+                call = asyncio.create_task(db.get("a"))
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+                call.cancel()
+                outcome = await asyncio.gather(call, return_exceptions=True)
+                await asyncio.sleep(0.01)
+                with tempfile.TemporaryFile(buffering=0) as own_file:
+                    del call, outcome
+                    await asyncio.sleep(0.01)
+                    gc.collect()
+                    self.assertEqual(own_file.write(b"x"), 1)
+
+        for turns in range(1, 12):
+            uvloop.run(cancel_after(turns))
+
+    def test_a_refusal_at_the_next_address_does_not_hide_a_bad_certificate(self):
+        secure = ("127.0.0.1", int(os.environ["SECURE"].rpartition(":")[2]))
+        with name_for(secure, ("127.0.0.1", 1)), self.assertRaises(ssl.SSLCertVerificationError):
+            asyncio.run(AsyncIo().connect("localhost", 1, ssl.create_default_context(), timeout=60))
 
     def test_the_addresses_of_a_name_share_one_timeout(self):
         timeouts = []

@@ -17,6 +17,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from firn_client import AsyncClient, AsyncMirror, Batch, Client, FirnError
+from firn_client._time import Stopwatch
 from test_client import PROXY, SERVER, control, keys, script
 from test_features import Case, until
 
@@ -75,6 +76,11 @@ class ForkCase(Case):
             pass
 
 
+def outdate(mirror):
+    """In a child, pretends that the fork was long ago."""
+    mirror._latest._confirmed = (Stopwatch(), 0)
+
+
 class Mirrors(ForkCase):
     def follow(self, mirror, key):
         """The second value can come only from the watch."""
@@ -93,9 +99,23 @@ class Mirrors(ForkCase):
             self.in_child(work)
             self.follow(mirror, "after")
 
-    def test_the_first_read_has_the_writes_since_the_fork(self):
-        with self.db.mirror() as mirror, patch(CATCH_UP_SECONDS, math.inf):
-            with self.child(lambda: self.assertEqual(keys(mirror.entries()), "bcd")):
+    def test_a_late_first_read_has_the_writes_since_the_fork(self):
+        def work():
+            outdate(mirror)
+            self.assertEqual(keys(mirror.entries()), "bcd")
+
+        with self.db.mirror() as mirror, patch(CATCH_UP_SECONDS, math.inf), self.child(work):
+            self.db.batch(Batch().delete("a").put("d", "0"))
+
+    def test_a_current_mirror_continues_without_reading_its_range_again(self):
+        def work():
+            with patch("firn_client._mirror.read_range", side_effect=AssertionError):
+                until(lambda: keys(mirror.entries()) == "bcd")
+                self.follow(mirror, "child")
+
+        with patch("firn_client._mirror._CURRENT_SECONDS", 3600), self.db.mirror() as mirror:
+            self.follow(mirror, "a")
+            with self.child(work):
                 self.db.batch(Batch().delete("a").put("d", "0"))
 
     def test_a_fork_amid_a_batch_shows_all_of_it_even_in_an_outage(self):
@@ -112,6 +132,7 @@ class Mirrors(ForkCase):
 
         def work():
             script("close," * 1000)
+            outdate(mirror)
             self.assertEqual((keys(mirror.entries()), mirror.is_current), ("bcd", False))
 
         with Client(PROXY) as db, db.mirror() as mirror, patch(CATCH_UP_SECONDS, 0):
@@ -215,18 +236,28 @@ class Watches(ForkCase):
 
 
 class Leases(ForkCase):
-    def test_a_lock_stays_with_the_parent(self):
+    def test_a_renewing_lock_stays_with_the_parent(self):
+        def work():
+            with self.assertRaisesRegex(FirnError, "fork.*lock_lost"), lock:
+                self.db.transact(lambda tx: (lock.check(tx), tx.delete("a")))
+            self.assertEqual((lock.is_held, lock.wait_lost(0)), (False, True))
+            self.assertRaisesRegex(FirnError, "fork.*lock_lost", lock.extend, 600)
+            self.assertRaisesRegex(FirnError, "fork.*lock_lost", lock.release)
+
+        with self.db.lock("lock", ttl=600, renew=True) as lock:
+            self.in_child(work)
+            self.assertEqual((lock.is_held, self.db.get("lock").version), (True, lock.token))
+            self.assertIsNone(self.db.get("a"))
+
+    def test_a_daemon_takes_over_a_lock_that_does_not_renew(self):
         def work():
             with lock:
-                self.assertEqual((lock.is_held, lock.wait_lost(0)), (False, True))
-                self.assertRaisesRegex(FirnError, "fork.*lock_lost", lock.extend, 600)
-                self.assertRaisesRegex(FirnError, "fork.*lock_lost", lock.release)
-                self.db.transact(lambda tx: (lock.check(tx), tx.delete("a")))
+                lock.extend(900)
+                self.assertTrue(lock.is_held)
 
-        for renew in [False, True]:
-            with self.subTest(renew=renew), self.db.lock("lock", ttl=600, renew=renew) as lock:
-                self.in_child(work)
-                self.assertEqual((lock.is_held, self.db.get("lock").version), (True, lock.token))
+        lock = self.db.lock("lock", ttl=600)
+        self.in_child(work)
+        self.assertIsNone(self.db.get("lock"))
 
     def test_a_call_that_is_under_way_is_not_retried_by_the_child(self):
         """Under gevent, the child inherits such calls, for example the renewal of a lock."""

@@ -12,19 +12,26 @@ such as uWSGI, may not run Python's hooks.
 import os
 import socket
 import weakref
+from typing import Protocol
 
 # A process ID, and the number of forks that led to the process. A descendant may get the ID of an ended ancestor.
 Process = tuple[int, int]
 
+
+class _Socket(Protocol):
+    def fileno(self) -> int:
+        """Is negative once the socket is closed."""
+
+
 _forks = 0
-_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+_sockets: weakref.WeakSet[_Socket] = weakref.WeakSet()
 
 
 def this_process() -> Process:
     return os.getpid(), _forks
 
 
-def hide_from_children(connection: socket.socket) -> None:
+def hide_from_children(connection: _Socket) -> None:
     _sockets.add(connection)
 
 

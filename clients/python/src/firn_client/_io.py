@@ -6,7 +6,7 @@ import ssl
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from ._fork import hide_from_children, this_process
@@ -78,24 +78,27 @@ class BlockingSignal:
 
 
 async def _connect_to_any(
-    targets: Sequence[_Target], timeout: float, connect: Callable[[socket.socket, Any, float], Awaitable[None]]
-) -> socket.socket:
+    targets: Sequence[_Target], timeout: float, connect: Callable[[_Target, float], Awaitable[T]]
+) -> T:
     """Tries the addresses of a name in turn. One that drops packets would use up the timeout, so each gets a share."""
     failure = OSError("the name has no address")
-    for family, kind, protocol, _, address in targets:
+    for target in targets:
         try:
-            with ExitStack() as on_failure:
-                connecting = on_failure.enter_context(socket.socket(family, kind, protocol))
-                hide_from_children(connecting)
-                await connect(connecting, address, timeout / len(targets))
-                connecting.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                on_failure.pop_all()
-                return connecting
+            return await connect(target, timeout / len(targets))
+        except ssl.SSLError:
+            # The server has answered. A refusal at its next address would hide this cause.
+            raise
         except OSError as error:
             # A share may have been too short. Only a timeout gives the next attempt more time, so report that.
             if not isinstance(failure, TimeoutError):
                 failure = error
     raise failure
+
+
+def _host_and_port(target: _Target) -> tuple[str, int]:
+    """The host of a link-local IPv6 address includes its interface."""
+    host, port = socket.getnameinfo(target[-1], socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)
+    return host, int(port)
 
 
 class AsyncIo:
@@ -109,22 +112,25 @@ class AsyncIo:
 
     async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, timeout: float) -> AsyncStream:
         loop = asyncio.get_running_loop()
+        name = host if tls else None
+
+        # The loop creates the socket. Given one of ours, uvloop before 0.23 closes it twice after a cancellation.
+        async def connect_to(target: _Target, share: float) -> AsyncStream:
+            address, address_port = _host_and_port(target)
+            async with asyncio.timeout(share):
+                _, stream = await loop.create_connection(
+                    AsyncStream, address, address_port, ssl=tls, server_hostname=name
+                )
+            return stream
+
         async with asyncio.timeout(timeout):
-            connected = await _connect_to_any(await self._resolve(host, port), timeout, self._connect_socket)
-            name = host if tls else None
-            _, stream = await loop.create_connection(AsyncStream, sock=connected, ssl=tls, server_hostname=name)
-        return stream
+            return await _connect_to_any(await self._resolve(host, port), timeout, connect_to)
 
     async def _resolve(self, host: str, port: int) -> Sequence[_Target]:
         # The loop resolves in its pool of threads, which may be busy. An IP address need not wait for that.
         with suppress(socket.gaierror):
             return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
         return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-
-    async def _connect_socket(self, connecting: socket.socket, address: Any, timeout: float) -> None:
-        connecting.setblocking(False)
-        async with asyncio.timeout(timeout):
-            await asyncio.get_running_loop().sock_connect(connecting, address)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -179,9 +185,18 @@ class BlockingIo:
             connected.close()
             raise
 
-    async def _connect_socket(self, connecting: socket.socket, address: Any, timeout: float) -> None:
-        connecting.settimeout(timeout)
-        connecting.connect(address)
+    async def _connect_socket(self, target: _Target, timeout: float) -> socket.socket:
+        family, kind, protocol, _, address = target
+        connecting = socket.socket(family, kind, protocol)
+        try:
+            hide_from_children(connecting)
+            connecting.settimeout(timeout)
+            connecting.connect(address)
+            connecting.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return connecting
+        except BaseException:
+            connecting.close()
+            raise
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)

@@ -3,7 +3,8 @@
 The holder is recognized by the value, because a move between shards raises the version.
 The holder counts its time from before each write, so it gives the lock up before the store does.
 
-A fork must not make two holders, so the lock stays with the process that took it. In a child, it counts as lost.
+A forked child does not inherit the renewals of a lock. So a renewing lock stays with the process that took it, and
+counts as lost in a child. Any other lock is only a value, which either process can extend or release.
 """
 
 import math
@@ -16,7 +17,7 @@ from typing import Self
 from . import _keys
 from ._batch import Batch
 from ._errors import ConditionFailed, FirnError
-from ._fork import this_process
+from ._fork import Process, this_process
 from ._io import Io
 from ._slots import Slots
 from ._time import Backoff, Stopwatch, pause_after
@@ -47,10 +48,10 @@ class _Lease:
         self._has_ended = False
         self._changed = io.signal()
         self._mutex = threading.RLock()
-        self._process = this_process()
+        self.renewed_by: Process | None = None
 
     def is_inherited(self) -> bool:
-        return self._process != this_process()
+        return self.renewed_by is not None and self.renewed_by != this_process()
 
     def time_until(self, share: float) -> float:
         if self.is_inherited():
@@ -106,7 +107,7 @@ class AsyncLock:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._is_released or self._lease.is_inherited():
+        if self._is_released:
             return
         try:
             await self.release()
@@ -154,7 +155,7 @@ class AsyncLock:
 
     def _require_own_process(self) -> None:
         if self._lease.is_inherited():
-            detail = f"the lock {self._key!r} was taken before this process was forked, and stays with the parent"
+            detail = f"the lock {self._key!r} was taken before this process was forked, and only the parent renews it"
             raise FirnError("lock_lost", detail)
 
     async def _extend(self, transport: Transport, new_ttl: float | None = None) -> None:
@@ -193,6 +194,7 @@ class AsyncLock:
             self._lease = _Lease(self._transport.io, Stopwatch(), self._lease.ttl)
             await self._extend(self._transport)
         if renew:
+            self._lease.renewed_by = this_process()
             self._transport.io.spawn(self._renew())
         return self
 

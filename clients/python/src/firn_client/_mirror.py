@@ -6,7 +6,8 @@ off keeps its keys, which may have been renewed, and says that it is out of date
 An older server reports no time, and sends no heartbeats between changes. There, a busy range is read again.
 
 A forked child inherits the copy, but not the thread or task that follows the store. So it never uses that object.
-The blocking `Mirror` goes on with a successor. An `AsyncMirror` raises an error, since its `get` cannot wait for one.
+The blocking `Mirror` goes on with a successor. That resumes the watch if the copy is still current, and otherwise reads
+the range first. An `AsyncMirror` raises an error, since its `get` cannot wait for that.
 """
 
 import math
@@ -73,6 +74,8 @@ class AsyncMirror:
         # The events of a batch wait in the first list until all have arrived, and in the second while they are applied.
         self._batch: list[Event] = []
         self._applying: list[Event] = []
+        # Where a watch resumes after the last batch that was applied. It is empty while the entries are replaced.
+        self._token = ""
         self._lag: _Lag | None = None
         self._confirmed = (Stopwatch(), 0.0)
         self._read_again_after = _READ_AGAIN_SECONDS
@@ -153,26 +156,37 @@ class AsyncMirror:
     async def _successor(self) -> "AsyncMirror":
         """Returns the mirror that continues an inherited one in this process. It takes no inherited mutex."""
         copy = AsyncMirror(self._transport, self._path, self._bounds)
-        copy._replace(list(self._entries.values()))
+        copy._entries = self._entries.copy()
+        copy._deadlines_ms = self._deadlines_ms.copy()
         # The fork may have come in the middle of a batch. Applying its first part again changes nothing.
         for event in self._applying:
             copy._apply(event)
         copy._revision = self._revision + len(self._applying)
         copy._seen = self._seen
         copy._is_closed = self._is_closed
+        confirmed_at, seconds = self._confirmed
+        can_resume = bool(self._token) and confirmed_at.elapsed() < seconds and not self._error
+        if can_resume:
+            copy._watch_from(self._token)
+            copy._confirmed = self._confirmed
+            copy._read_again_after = self._read_again_after
+            copy._notify()
         # Another thread may be first.
         successor = self._successors.setdefault(this_process(), copy)
         if successor is copy:
-            self._transport.io.spawn(copy._run(must_read=True))
-        # The fork may have been hours ago.
+            self._transport.io.spawn(copy._run(must_read=not can_resume))
         await successor._first_news.wait(_CATCH_UP_SECONDS)
         return successor
+
+    def _watch_from(self, token: str | None) -> None:
+        self._watch = AsyncWatch(self._transport, self._path, dict(self._bounds), token, wants_time=True)
+        self._token = self._watch.token
 
     async def _read(self) -> None:
         started = Stopwatch()
         snapshot = await read_range(self._transport, self._path, cast(RangeOptions, self._bounds))
         self._replace([entry for entry in snapshot.entries if entry.type in _TYPES])
-        self._watch = AsyncWatch(self._transport, self._path, dict(self._bounds), snapshot.watch_token, wants_time=True)
+        self._watch_from(snapshot.watch_token)
         self._confirmed = (started, _CURRENT_SECONDS)
         self._read_again_after = max(_READ_AGAIN_SECONDS, started.elapsed() / _READ_SHARE)
         self._notify()
@@ -229,6 +243,7 @@ class AsyncMirror:
                 for change in self._applying:
                     self._apply(change)
                 self._applying = []
+                self._token = self._watch.token
             if "time_ms" in line:
                 if not self._lag or self._lag.connection is not self._watch._connection:
                     self._lag = _Lag(self._watch._connection)
@@ -271,6 +286,7 @@ class AsyncMirror:
         deadlines_ms = {entry.key: entry.expires_at_ms for entry in entries if entry.expires_at_ms is not None}
         with self._mutex:
             self._batch.clear()
+            self._token = ""
             if by_key != self._entries:
                 self._revision += 1
             self._entries = by_key

@@ -8,7 +8,7 @@ from collections import deque
 from contextlib import suppress
 from typing import cast
 
-from ._fork import this_process
+from ._fork import hide_from_children, this_process
 
 _PIECE_BYTES = 64 * 1024
 # Beyond this many unread pieces, a slow reader holds the server back.
@@ -118,6 +118,14 @@ class AsyncStream(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        self._descriptor = transport.get_extra_info("socket").fileno()
+        hide_from_children(self)
+
+    def fileno(self) -> int:
+        """Once the transport closes, another file may get its number."""
+        if self._has_ended or self._transport.is_closing():
+            return -1
+        return int(self._descriptor)
 
     def data_received(self, data: bytes) -> None:
         self._pieces.append(data)
