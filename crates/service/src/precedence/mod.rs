@@ -95,7 +95,8 @@ impl Contender {
 }
 
 call! {
-    /// Replaces the reservation of a transaction. Without spans, it ends it.
+    /// Replaces the reservation of a transaction. Without spans, it ends it. `reserve_ms` is then 0 if the transaction
+    /// goes on, and any other number if it has committed.
     pub(crate) struct ReserveCall {
         id: u64,
         age_ms: u64,
@@ -179,7 +180,10 @@ impl Drop for Waiting<'_> {
             precedence.commit_waits.add(self.arrived_at.elapsed());
         } else {
             precedence.plain_waits.add(self.arrived_at.elapsed());
-            precedence.table.lock().count_holds(&self.writer);
+            precedence
+                .table
+                .lock()
+                .count_holds(&self.writer, Instant::now());
         }
     }
 }
@@ -397,10 +401,15 @@ impl Precedence {
         if spans.is_empty() && !self.table.lock().contains(id) {
             return;
         }
+        let reserve_ms = if spans.is_empty() {
+            u64::from(failure.is_none())
+        } else {
+            commit.contender.reserve.as_millis() as u64
+        };
         let call = ReserveCall {
             id,
             age_ms: commit.age.at(Instant::now()).as_millis() as u64,
-            reserve_ms: commit.contender.reserve.as_millis() as u64,
+            reserve_ms,
             namespace: commit.namespace,
             spans,
         };
@@ -447,7 +456,13 @@ impl Precedence {
         for span in call.spans.iter().filter(|span| !span.is_empty()) {
             reservation.keys.insert(span.clone(), ());
         }
-        self.change_table(|table| table.insert(call.id, reservation, now));
+        let has_committed = call.spans.is_empty() && call.reserve_ms > 0;
+        self.change_table(|table| {
+            if has_committed {
+                table.forgive_younger(reservation.age, now);
+            }
+            table.insert(call.id, reservation, now);
+        });
         self.changed.notify_waiters();
     }
 }

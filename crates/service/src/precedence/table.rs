@@ -4,10 +4,14 @@
 //! transaction cannot win: it may run for longer than a plain write may wait, or read a key that keeps expiring. The
 //! node cannot tell that in advance, so it counts how often a transaction has held up its plain writes:
 //!
-//! * A transaction may do that [`MAX_HOLDS`] times. Writes that wait at the same time count once, and so does a write
+//! * A transaction may do that [`FREE_HOLDS`] times. Writes that wait at the same time count once, and so does a write
 //!   that waits through several runs.
-//! * A wait counts against the oldest transaction that causes it. The younger ones lose because they come later.
-//! * The last time is saved for a run that no plain write has passed, because any other run is probably lost.
+//! * Each further time follows a pause, which doubles (exponential backoff). So a transaction still wins if its obstacle
+//!   goes away, but a hopeless one costs a writer at most six waits in 30 s.
+//! * A run that a plain write has passed is probably lost, unless it reads late. It can only be one of the first
+//!   [`PASSED_HOLDS`] times.
+//! * A wait counts against the oldest transaction that causes it. When a transaction commits, the counts of the younger
+//!   ones start over: they may have lost only because they come later.
 //!
 //! For example, a transaction reads for 2 s beside a steady writer, which may wait for 1.5 s:
 //!
@@ -24,8 +28,12 @@ use std::time::Duration;
 use firn_replica::shard::SpanMap;
 use tokio::time::Instant;
 
-/// How often one transaction may hold up the plain writes of a node.
-const MAX_HOLDS: u32 = 3;
+/// How often one transaction may hold up the plain writes of a node without a pause.
+const FREE_HOLDS: u32 = 3;
+/// How often it may do so in a run that a plain write has passed.
+const PASSED_HOLDS: u32 = 2;
+/// The pause after the last free hold.
+const FIRST_PAUSE: Duration = Duration::from_secs(3);
 /// Beyond this number of reservations, that of the youngest transaction ends.
 const MAX_RESERVATIONS: usize = 64;
 /// The holds of this many transactions are remembered.
@@ -65,8 +73,30 @@ pub(super) struct Writer {
     pub(super) age: Age,
     /// When it stops waiting.
     pub(super) deadline: Instant,
-    /// The transactions that it has waited for, each with its number of holds before that.
-    pub(super) waited_for: BTreeMap<u64, u32>,
+    /// The transactions that it has waited for, each with its age and its number of holds before that.
+    pub(super) waited_for: BTreeMap<u64, (Age, u32)>,
+}
+
+/// How often a transaction has held up plain writes.
+#[derive(Debug)]
+struct Holds {
+    id: u64,
+    age: Age,
+    count: u32,
+    last_ended_at: Instant,
+}
+
+impl Holds {
+    fn allow_another(&self, reservation: &Reservation, now: Instant) -> bool {
+        if reservation.was_passed {
+            return self.count < PASSED_HOLDS;
+        }
+        let Some(doublings) = self.count.checked_sub(FREE_HOLDS) else {
+            return true;
+        };
+        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(doublings));
+        now - self.last_ended_at >= pause
+    }
 }
 
 /// The reservations of all nodes, and what they have cost the plain writes of this one.
@@ -74,14 +104,9 @@ pub(super) struct Writer {
 pub(super) struct Table {
     /// By the IDs of their transactions.
     reservations: BTreeMap<u64, Reservation>,
-    /// The IDs of transactions, each with how often it has held up plain writes. The latest to do so is first. An entry
-    /// outlasts its reservation, because a client leaves gaps between those of one transaction.
-    holds: VecDeque<(u64, u32)>,
-}
-
-fn holds_of(holds: &VecDeque<(u64, u32)>, id: u64) -> u32 {
-    let found = holds.iter().find(|(other, _)| *other == id);
-    found.map_or(0, |(_, count)| *count)
+    /// The latest is first. An entry outlasts its reservation, because a client leaves gaps between those of one
+    /// transaction.
+    holds: VecDeque<Holds>,
 }
 
 impl Table {
@@ -103,6 +128,11 @@ impl Table {
         {
             reservations.remove(&youngest);
         }
+    }
+
+    /// A transaction of this age has committed.
+    pub(super) fn forgive_younger(&mut self, age: Age, now: Instant) {
+        self.holds.retain(|holds| holds.age.at(now) > age.at(now));
     }
 
     /// Returns when the oldest reservation ends for which `writer` must wait. `None` if it may go ahead.
@@ -128,23 +158,30 @@ impl Table {
                 reservation.was_passed |= is_plain && writer.waited_for.is_empty();
                 continue;
             }
-            let holds = holds_of(&self.holds, id);
-            let holds_needed = if reservation.was_passed { 2 } else { 1 };
-            if is_plain && holds + holds_needed > MAX_HOLDS {
+            let holds = self.holds.iter().find(|holds| holds.id == id);
+            if is_plain && holds.is_some_and(|holds| !holds.allow_another(reservation, now)) {
                 continue;
             }
-            writer.waited_for.entry(id).or_insert(holds);
+            let count = holds.map_or(0, |holds| holds.count);
+            let before = (reservation.age, count);
+            writer.waited_for.entry(id).or_insert(before);
             return Some(reservation.ends_at);
         }
         None
     }
 
     /// Counts the wait of a plain write, once it has ended.
-    pub(super) fn count_holds(&mut self, writer: &Writer) {
-        for (&id, &before) in &writer.waited_for {
-            if holds_of(&self.holds, id) == before {
-                self.holds.retain(|(other, _)| *other != id);
-                self.holds.push_front((id, before + 1));
+    pub(super) fn count_holds(&mut self, writer: &Writer, now: Instant) {
+        for (&id, &(age, before)) in &writer.waited_for {
+            let holds = self.holds.iter().find(|holds| holds.id == id);
+            if holds.map_or(0, |holds| holds.count) == before {
+                self.holds.retain(|holds| holds.id != id);
+                self.holds.push_front(Holds {
+                    id,
+                    age,
+                    count: before + 1,
+                    last_ended_at: now,
+                });
             }
         }
         self.holds.truncate(MAX_REMEMBERED);
@@ -213,7 +250,7 @@ mod tests {
         fn blocks(&mut self, writer: &mut Writer) -> bool {
             let until = self.table.blocked_until(writer, &mut |_| true, self.now);
             if until.is_none() {
-                self.table.count_holds(writer);
+                self.table.count_holds(writer, self.now);
             }
             until.is_some()
         }
@@ -243,6 +280,30 @@ mod tests {
         let mut node = Node::new();
         assert_eq!(node.holds_left(OLD), 3);
         assert_eq!(node.holds_left(YOUNG), 3);
+    }
+
+    #[test]
+    fn further_holds_follow_pauses_that_double() {
+        let mut node = Node::new();
+        node.holds_left(OLD);
+        let mut seconds = Vec::new();
+        for second in 1..=60 {
+            node.advance(1_000);
+            if node.holds_left(OLD) > 0 {
+                seconds.push(second);
+            }
+        }
+        assert_eq!(seconds, [3, 9, 21, 45]);
+    }
+
+    #[test]
+    fn a_commit_gives_only_younger_transactions_their_holds_back() {
+        let mut node = Node::new();
+        node.holds_left(OLD);
+        node.holds_left(YOUNG);
+        let between = Age(Duration::from_secs(OLD.midpoint(YOUNG)), node.now);
+        node.table.forgive_younger(between, node.now);
+        assert_eq!([node.holds_left(OLD), node.holds_left(YOUNG)], [0, 3]);
     }
 
     #[test]
@@ -289,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_hold_is_saved_for_a_run_that_no_write_has_passed() {
+    fn only_two_holds_go_to_runs_that_a_write_has_passed() {
         let mut node = Node::new();
         let mut holds = Vec::new();
         for has_early_write in [true, true, true, true, false, false] {
