@@ -372,10 +372,12 @@ async fn transactions_that_add_to_a_large_collection_share_their_commits() {
         store.all_nodes().into_iter().map(last_index).sum()
     };
     let scattered = |n: usize| (n as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    for (add, count, words) in [
-        ("SADD set", "SCARD set", 1),
-        ("HSET hash", "HLEN hash", 2),
-        ("ZADD zset", "ZCOUNT zset -inf +inf", 2),
+    // The objects of all clients together can exceed the batch of one group.
+    for (add, count, words, object_bytes) in [
+        ("SADD set", "SCARD set", 1, 1),
+        ("HSET hash", "HLEN hash", 2, 1),
+        ("ZADD zset", "ZCOUNT zset -inf +inf", 2, 1),
+        ("SADD large", "SCARD large", 1, 16 << 10),
     ] {
         let element = |n: usize| vec![scattered(n).to_string(); words].join(" ");
         fill(&mut clients[0], add, ELEMENTS, element).await;
@@ -383,7 +385,7 @@ async fn transactions_that_add_to_a_large_collection_share_their_commits() {
         for round in 0..ROUNDS {
             let store_object = async |(client, resp): (usize, &mut Resp)| {
                 let n = ELEMENTS + round * CLIENTS + client;
-                let object = format!("SET a/{n} v");
+                let object = format!("SET a/{n} {}", "v".repeat(object_bytes));
                 let other_object = format!("SET z/{n} v");
                 let index = format!("{add} {}", element(n));
                 let executed = multi(resp, &[&object, &other_object, &index]).await;

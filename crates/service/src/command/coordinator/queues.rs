@@ -12,6 +12,9 @@ use tokio::sync::oneshot;
 
 /// The most transactions that share a turn.
 const MAX_MEMBERS: usize = 256;
+/// A turn takes no further transaction once their requests have this size. Those that did not fit into the group's
+/// batch would all go on alone, and conflict with each other.
+const MAX_TURN_BYTES: usize = 256 << 10;
 
 /// How the wait of a transaction ends.
 pub(super) enum Outcome {
@@ -103,7 +106,15 @@ impl Queues {
     /// Takes the transactions that get the next turn of a queue. Removes the queue if there are none.
     pub(super) fn take_next(&mut self, number: u64) -> Vec<Waiting> {
         let waiting = &mut self.queues.entry(number).or_default().waiting;
-        let next: Vec<Waiting> = waiting.drain(..waiting.len().min(MAX_MEMBERS)).collect();
+        let mut next = Vec::new();
+        let mut bytes = 0;
+        while next.len() < MAX_MEMBERS
+            && bytes < MAX_TURN_BYTES
+            && let Some(first) = waiting.pop_front()
+        {
+            bytes += first.member.request.size();
+            next.push(first);
+        }
         let keys = next.iter().flat_map(|it| &it.footprint.keys);
         self.set_keys(number, keys.copied());
         if next.is_empty() {
