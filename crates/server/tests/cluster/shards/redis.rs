@@ -279,8 +279,8 @@ async fn watch_notes_the_version_at_the_owner() {
     }
     assert_eq!(resp.line("WATCH z").await, ok());
     store.move_range("default", "m", "", 0).await;
-    assert_eq!(multi(&mut resp, &["INCR z"]).await, Reply::NullArray);
-    assert_eq!(resp.line("GET z").await, bulk("3"));
+    assert_eq!(multi(&mut resp, &["INCR z"]).await.items(), [Reply::Int(4)]);
+    assert_eq!(resp.line("GET z").await, bulk("4"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
