@@ -333,6 +333,7 @@ impl Table {
             return Ok(Vec::new());
         }
         let mut all = vec![Contents::default(); self.columns.names.len()];
+        all[self.columns.key].is_key = true;
         while let Some(line) = self.next_row()? {
             let cells = self.columns.cells(&self.row).unwrap_or_default();
             for (contents, cell) in all.iter_mut().zip(cells) {

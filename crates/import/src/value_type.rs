@@ -50,17 +50,18 @@ impl ValueType {
 }
 
 /// How programs and people write a missing number. Case does not matter.
+///
+/// Words such as `none` and `unknown` are left out. Among the numbers of a column, they may be categories of their own.
 #[rustfmt::skip]
 const MISSING: &[&str] = &[
     // R, pandas, SAS and Stata
     "NA", "<NA>", "NaN", "-NaN", ".",
     // Databases and programming languages
-    "NULL", "(null)", "<null>", "[null]", "\\N", "None", "nil", "<nil>", "undefined",
+    "NULL", "(null)", "<null>", "[null]", "\\N", "<nil>", "undefined",
     // The failed formulas of spreadsheets
     "#N/A", "#NA", "#NV", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!", "#ERROR!",
     // People
-    "n/a", "n.a.", "n.a", "n/d", "n.d.", "missing", "unknown", "tbd", "?", "..", "...", "-", "--", "---",
-    "\u{2013}", "\u{2014}",
+    "n/a", "n.a.", "n.a", "n/d", "n.d.", "?", "..", "...", "-", "--", "---", "\u{2013}", "\u{2014}",
 ];
 
 /// What a cell of a table looks like.
@@ -104,6 +105,8 @@ impl Cell {
 /// What the cells of a column hold. They all get one type, because an index leaves out a document with another.
 #[derive(Clone, Default)]
 pub(crate) struct Contents {
+    /// The column of the keys. None of its cells is missing.
+    pub(crate) is_key: bool,
     has_numbers: bool,
     /// The first cell that looks like a number but is text, and the first other text, each with its line.
     number_as_text: Option<String>,
@@ -117,7 +120,10 @@ pub(crate) struct Contents {
 
 impl Contents {
     pub(crate) fn add(&mut self, cell: &str, line: u64) {
-        let kind = Cell::of(cell);
+        let kind = match Cell::of(cell) {
+            Cell::Missing if self.is_key => Cell::Text,
+            kind => kind,
+        };
         self.has_numbers |= kind == Cell::Number;
         self.missing_cells += u64::from(kind == Cell::Missing);
         let example = match kind {
@@ -166,7 +172,7 @@ impl Contents {
             if let Some(example) = &self.missing {
                 warn(format_args!(
                     "{example} in the column {column:?} is read as a missing number, and stored as null (such cells \
-                     in this column: {})",
+                     in this column: {}): index the column as NUMERIC",
                     count(self.missing_cells)
                 ));
             }

@@ -457,8 +457,8 @@ fn csv_documents(input: &str) -> (Vec<String>, String) {
 #[test]
 fn a_missing_number_leaves_its_column_numeric() {
     let spellings = [
-        "NA", "n/a", " N/A ", "\"NA\"", "\\N", "NULL", "null", "NaN", "nan", "None", "<NA>",
-        "#N/A", "#DIV/0!", "-", "\u{2014}", ".", "?",
+        "NA", "n/a", " N/A ", "\"NA\"", "\\N", "NULL", "null", "NaN", "nan", "<NA>", "#N/A",
+        "#DIV/0!", "-", "\u{2014}", ".", "?",
     ];
     let mut input = "id,price\na,1.5\n".to_owned();
     let mut expected = vec![r#"{"id":"a","price":1.5}"#.to_owned()];
@@ -475,6 +475,19 @@ fn a_missing_number_leaves_its_column_numeric() {
     ] {
         assert!(warning.contains(part), "{warning}");
     }
+}
+
+#[test]
+fn keys_and_words_among_numbers_are_kept() {
+    let (documents, warnings) = csv_documents("id,children\n1,2\n2,unknown\nNA,None\n");
+    let expected = [
+        r#"{"id":"1","children":"2"}"#,
+        r#"{"id":"2","children":"unknown"}"#,
+        r#"{"id":"NA","children":"None"}"#,
+    ];
+    assert_eq!(documents, expected);
+    let cause = r#""unknown" in the column "children" is no JSON number"#;
+    assert!(warnings.contains(cause), "{warnings}");
 }
 
 #[test]
