@@ -82,6 +82,9 @@ refuses 'Nothing was created' -v "$scratch/firn.toml:/etc/firn.toml:ro" -e FIRN_
 mkdir -m 0755 "$scratch/of-root"
 refuses 'runs as the user firn (UID 65532' -v "$scratch/of-root:/var/lib/firn" \
     || fail "a volume of root is not explained: $(cat "$scratch/refusal")"
+# shellcheck disable=SC2016 # The container's shell expands it.
+run_once --user 1000:1000 --entrypoint /bin/sh "$FIRN_IMAGE" -c 'mkdir "$TMPDIR/probe"' \
+    || fail "another user has no temporary directory"
 
 say "five nodes"
 compose up -d --no-build node1 node2 node3 node4 node5 > "$scratch/up.log" 2>&1 || { cat "$scratch/up.log"; fail "the nodes do not start"; }

@@ -23,9 +23,11 @@ RUN if [ -z "$(ls -A /etc/ssl/certs 2>/dev/null)" ]; then \
       && rm -rf /var/lib/apt/lists/*; \
     fi
 # A user without a login shell. Its UID and GID are fixed, so file ownership on volumes survives image upgrades.
+# The volume's root holds temporary files, also for a container that runs with --user. So it has the mode of /tmp. The
+# server creates its own directories there with the mode 0700.
 RUN echo 'firn:x:65532:' >> /etc/group \
  && echo 'firn:x:65532:65532::/var/lib/firn:/usr/sbin/nologin' >> /etc/passwd \
- && mkdir -p /var/lib/firn && chown 65532:65532 /var/lib/firn && chmod 0750 /var/lib/firn
+ && mkdir -p /var/lib/firn && chown 65532:65532 /var/lib/firn && chmod 1777 /var/lib/firn
 # Checkpoints are hard links to data files, so they must be on the same volume.
 # With --read-only, nothing but the volume can be written. TMPDIR is its root, which every existing volume has.
 ENV FIRN_DATA_DIR=/var/lib/firn/data \

@@ -68,6 +68,16 @@ fn no_store_is_created_while_the_file_names_another_directory() {
 }
 
 #[test]
+fn a_file_of_printed_defaults_leaves_the_directory_to_the_variable() {
+    let test_dir = TestDir::new();
+    let printed = test_dir.run(&["config", "print"]);
+    assert!(printed.text().contains("data_dir = "), "{printed:?}");
+    fs::write(test_dir.path("firn.toml"), printed.text()).unwrap();
+    let _server = serve(test_dir.dir.path(), "--config firn.toml").unwrap();
+    assert!(test_dir.path("data").exists());
+}
+
+#[test]
 fn an_existing_volume_opens_whatever_the_file_says() {
     for (first_start, next_start) in [
         ("--memory 32MiB", "--config firn.toml"),

@@ -87,7 +87,8 @@ pub fn load(
         expand_home(path, home.as_deref());
     }
     expand_home(&mut data_dir_of_file, home.as_deref());
-    let is_in_file = file_settings.iter().any(|key| key == DATA_DIR);
+    // A file that `firn config print` has written lists the default too, although nobody chose it.
+    let is_in_file = data_dir_of_file != Config::default().data_dir;
     let has_flag = flags.iter().any(|(key, _)| key == DATA_DIR);
     if is_in_file && !has_flag && resolved(&data_dir_of_file) != resolved(&config.data_dir) {
         config.overridden_data_dir = Some(data_dir_of_file);
