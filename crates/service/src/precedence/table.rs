@@ -6,8 +6,8 @@
 //!
 //! * A transaction may do that [`FREE_HOLDS`] times. Writes that wait at the same time count once, and so does a write
 //!   that waits through several runs.
-//! * Each further time follows a pause, which doubles (exponential backoff). So a transaction still wins if its obstacle
-//!   goes away, but a hopeless one costs a writer at most six waits in 30 s.
+//! * Each further time follows a pause, which doubles (exponential backoff). So a transaction still wins if its
+//!   obstacle goes away, but a hopeless one costs a writer at most six waits in 30 s.
 //! * A run that a plain write has passed is probably lost, unless it reads late. It can only be one of the first
 //!   [`PASSED_HOLDS`] times.
 //! * A wait counts against the oldest transaction that causes it. When a transaction commits, the counts of the younger
