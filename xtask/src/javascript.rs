@@ -1,8 +1,10 @@
-//! Lints and type-checks JavaScript and TypeScript with the tools that `package-lock.json` pins.
+//! Lints and type-checks JavaScript and TypeScript with the tools that `xtask/javascript` pins.
 
 use std::process::Command;
 
 use crate::{Result, run};
+
+const TOOLS_DIR: &str = "xtask/javascript";
 
 pub(crate) fn check() -> Result {
     for (step, args) in [
@@ -10,7 +12,9 @@ pub(crate) fn check() -> Result {
         ("eslint", "run --silent lint"),
         ("tsc", "run --silent typecheck"),
     ] {
-        run(step, Command::new("npm").args(args.split(' ')))?;
+        let mut npm = Command::new("npm");
+        npm.args(["--prefix", TOOLS_DIR]);
+        run(step, npm.args(args.split(' ')))?;
     }
     Ok(())
 }

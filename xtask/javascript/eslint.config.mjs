@@ -2,6 +2,7 @@ import js from '@eslint/js';
 import globals from 'globals';
 import typescript from 'typescript-eslint';
 
+// The paths are relative to the repository's root, where `npm run lint` starts ESLint.
 /** @type {import('eslint').Linter.Config[]} */
 export default [
   {
