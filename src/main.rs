@@ -7,6 +7,7 @@
 mod allocator;
 mod bench;
 mod cmd;
+mod debug_build;
 mod embedded;
 mod exit;
 mod flags;

@@ -13,10 +13,10 @@ use crate::bench::report::{self, Outcome};
 use crate::bench::workload::{Chooser, Permutation, Random, Values, write_key, write_missing_key};
 use crate::exit::{Exit, Failure, Result};
 use crate::flags::Durability;
-use crate::host;
 use crate::output::note;
 use crate::signals::{self, TemporaryPath};
 use crate::store::{self, Access, Batch, Op, Range, Store};
+use crate::{debug_build, host};
 
 /// `firn bench`
 pub(crate) fn run(args: &BenchArgs) -> Result<()> {
@@ -98,6 +98,10 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
                 ));
             }
         }
+    }
+    debug_build::warn_about_this_program();
+    if let Store::Remote(client) = &target.0 {
+        debug_build::warn_about_server(client);
     }
     plan::announce(args);
     let mut outcomes = Vec::new();

@@ -24,6 +24,9 @@ pub struct StatusReply {
     /// Whether the store is a clone: a separate copy of another store, as for a drill or for staging.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_clone: bool,
+    /// Whether the server was built without `--release`, and so is many times slower.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_debug_build: bool,
 }
 
 /// The health of a cluster, as one node sees it.

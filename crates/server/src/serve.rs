@@ -430,6 +430,11 @@ async fn run_with(
         "listening on {scheme}://{}",
         server.http_addr()
     );
+    if cfg!(debug_assertions) {
+        tracing::info!(
+            "this is a debug build, which is many times slower: for real use and for measuring, build with --release"
+        );
+    }
     if let Some(cluster) = &server.cluster {
         let Identity { cluster, node } = cluster.identity();
         tracing::info!(node, %cluster, "running as a cluster node");

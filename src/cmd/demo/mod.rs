@@ -19,7 +19,7 @@ use clap::{Args, ValueEnum};
 use crate::exit::Result;
 use crate::flags::parse::{parse_duration, parse_size};
 use crate::output::ReportFormat;
-use crate::{host, signals};
+use crate::{debug_build, host, signals};
 
 /// What a demo shows.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -94,6 +94,8 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
     signals::on_signal(servers::kill_all)?;
     let dir = host::temp_dir("firn-demo")?;
     disk::warn_if_in_memory(dir.path());
+    // The servers run this executable too.
+    debug_build::warn_about_this_program();
     if args.shards {
         return growth::run(args, dir.path());
     }

@@ -204,6 +204,7 @@ pub(crate) async fn status(frontend: &RequestHandler, query: Option<&str>) -> Re
     let migrations = &frontend.metrics.migrations;
     status.migrations = migrations.visible_to(frontend.service.caller());
     status.is_clone = frontend.is_clone.load(Ordering::Relaxed);
+    status.is_debug_build = cfg!(debug_assertions);
     status.tasks = frontend.metrics.tasks.check();
     if frontend
         .service

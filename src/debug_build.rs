@@ -1,0 +1,25 @@
+//! Warns before a measurement that a debug build would spoil. `--quiet` does not hide these warnings.
+
+use firn_client::blocking::Client;
+
+use crate::output::warn;
+
+pub(crate) fn warn_about_this_program() {
+    if cfg!(debug_assertions) {
+        warn_about("this firn");
+    }
+}
+
+/// Says nothing if the server does not answer: the measurement will report that.
+pub(crate) fn warn_about_server(client: &Client) {
+    if client.status().is_ok_and(|status| status.is_debug_build) {
+        warn_about("the server");
+    }
+}
+
+fn warn_about(program: &str) {
+    warn(format_args!(
+        "warning: {program} is a debug build, which is not optimized, so these figures are many times too slow: \
+         build it with --release"
+    ));
+}
