@@ -125,9 +125,16 @@ impl Socket {
 
 impl Read for Socket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Self::Plain(tcp) => tcp.read(buffer),
-            Self::Tls(stream) => stream.read(buffer),
+        loop {
+            let outcome = match self {
+                Self::Plain(tcp) => tcp.read(buffer),
+                Self::Tls(stream) => stream.read(buffer),
+            };
+            // Linux interrupts a read with a timeout when its process is stopped and continued, as by Ctrl-Z and `fg`.
+            match outcome {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                outcome => return outcome,
+            }
         }
     }
 }
@@ -145,5 +152,47 @@ impl Write for Socket {
             Self::Plain(tcp) => tcp.flush(),
             Self::Tls(stream) => stream.flush(),
         }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::net::TcpListener;
+    use std::process::Command;
+
+    use super::*;
+
+    /// Stops and continues the parent, once its thread `$1` sleeps. Then waits until that sleeps again.
+    const INTERRUPT: &str = r#"
+        status=/proc/$1/status
+        wait_for_sleep() { until grep -q '^State:.S' "$status"; do sleep 0.01; done; }
+        trap '' INT TERM HUP
+        wait_for_sleep
+        kill -STOP $PPID
+        sleep 0.1
+        kill -CONT $PPID
+        wait_for_sleep"#;
+
+    #[test]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "needs a real thread and a real signal"
+    )]
+    fn a_read_goes_on_after_the_process_was_stopped() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let mut socket =
+            Socket::connect("127.0.0.1", port, None, Duration::from_secs(600)).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        let reading_thread = std::fs::read_link("/proc/thread-self").unwrap();
+        let interrupting = std::thread::spawn(move || {
+            let mut sh = Command::new("sh");
+            sh.args(["-c", INTERRUPT, "sh"]).arg(reading_thread);
+            assert!(sh.status().unwrap().success());
+            server.write_all(b"x").unwrap();
+        });
+        let outcome = socket.read(&mut [0]);
+        interrupting.join().unwrap();
+        assert_eq!(outcome.unwrap(), 1);
     }
 }
