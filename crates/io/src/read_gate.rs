@@ -28,6 +28,7 @@ pub struct ReadGate(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     capacity_bytes: usize,
+    stall_time: Duration,
     state: Mutex<State>,
     released: Condvar,
 }
@@ -65,8 +66,13 @@ impl Drop for ScopeEnd {
 impl ReadGate {
     /// A gate for values of `capacity_bytes` in all.
     pub fn new(capacity_bytes: usize) -> Self {
+        Self::with_stall_time(capacity_bytes, STALL_TIME)
+    }
+
+    fn with_stall_time(capacity_bytes: usize, stall_time: Duration) -> Self {
         Self(Arc::new(Shared {
             capacity_bytes,
+            stall_time,
             state: Mutex::default(),
             released: Condvar::new(),
         }))
@@ -102,7 +108,7 @@ pub fn admit(bytes: usize) {
             && state.used_bytes + bytes > shared.capacity_bytes
         {
             let admissions = state.admissions;
-            let waited = work::waiting(|| shared.released.wait_for(&mut state, STALL_TIME));
+            let waited = work::waiting(|| shared.released.wait_for(&mut state, shared.stall_time));
             if waited.timed_out() && state.admissions == admissions {
                 break;
             }
@@ -121,7 +127,7 @@ mod tests {
 
     #[test]
     fn jobs_take_turns_and_return_their_shares() {
-        let gate = ReadGate::new(2 * MIN_BYTES);
+        let gate = ReadGate::with_stall_time(2 * MIN_BYTES, Duration::MAX);
         let inside = AtomicUsize::new(0);
         let most_inside = AtomicUsize::new(0);
         let job = || {
@@ -137,8 +143,7 @@ mod tests {
                 threads.spawn(|| gate.scope(job));
             }
         });
-        // More than two get in only if this machine stalls for a second, and then one at a time.
-        assert!(most_inside.into_inner() <= 8);
+        assert!(most_inside.into_inner() <= 2);
         assert_eq!(gate.0.state.lock().used_bytes, 0);
     }
 

@@ -204,6 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "races with a timer: cargo xtask test"]
     fn the_runtime_passes_the_openraft_suite() {
         openraft_rt::testing::Suite::<Runtime>::test_all();
     }

@@ -125,6 +125,7 @@ fn a_reservation_holds_up_only_writers_of_its_keys_and_not_for_ever() {
 }
 
 #[test]
+#[ignore = "races with a timer: cargo xtask test"]
 fn workers_that_claim_the_head_of_a_queue_never_give_up() {
     const JOBS: usize = 300;
     let db = open();
