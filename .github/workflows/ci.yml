@@ -57,3 +57,4 @@ jobs:
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo test --locked --no-fail-fast
+      - run: cargo test --locked --no-fail-fast --test command --test server --test cluster --test peer

@@ -25,9 +25,9 @@ jobs:
         run: |
           version=$(sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
           docker run --rm --user "$(id -u):$(id -g)" --volume "$PWD:/src" --workdir /src "rust:$version-bookworm" \
-            cargo build --profile dist --locked --bin firn
+            cargo build --profile dist --locked --package firn
       - if: runner.os == 'macOS'
-        run: cargo build --profile dist --locked --bin firn
+        run: cargo build --profile dist --locked --package firn
       # xtask installs the oldest glibc with micromamba.
       - if: runner.os == 'Linux'
         uses: mamba-org/setup-micromamba@v2

@@ -2,7 +2,7 @@
 #
 # From a prebuilt binary, copied next to this file as `firn`:
 #
-#   cargo build --profile dist && cp target/dist/firn deploy/docker/
+#   cargo build --profile dist --package firn && cp target/dist/firn deploy/docker/
 #   docker build --target local -t firn deploy/docker
 #
 # From source, at the root of the repository. This needs only Docker with BuildKit, the default builder:
@@ -54,7 +54,7 @@ FROM ${RUST} AS build
 WORKDIR /src
 # Copy the whole workspace: cargo loads the manifest of every member, and .cargo/config.toml configures AWS-LC.
 COPY . .
-RUN cargo build --profile dist --locked --bin firn
+RUN cargo build --profile dist --locked --package firn
 RUN cargo xtask licences > THIRD-PARTY-LICENSES
 
 FROM base AS source

@@ -1,4 +1,6 @@
 //! End-to-end tests of the `firn` binary, with real processes, temporary directories and loopback ports.
+//!
+//! Many race with the timers of the product, so `cargo test` runs them only with `--test command`.
 #![allow(
     clippy::disallowed_methods,
     reason = "end-to-end tests use real processes, files and clocks"
@@ -15,7 +17,6 @@ mod cli;
 mod clients;
 mod cluster;
 mod durability;
-mod manual;
 mod migration;
 mod mistakes;
 mod redis;

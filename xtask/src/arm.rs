@@ -29,7 +29,8 @@ pub(crate) fn test(args: &[&str]) -> Result {
     tools::install_from_debian(EMULATOR, "qemu-user")?;
     tools::install_from_debian(COMPILER, "gcc-aarch64-linux-gnu libc6-dev-arm64-cross")?;
     let binary = given.map_or_else(build, Ok)?;
-    let mut test = cargo_command("test --test command -- --include-ignored --test-threads 1");
+    let mut test =
+        cargo_command("test --test promises --test command -- --include-ignored --test-threads 1");
     test.env("TESTED_BINARY", write_launcher(&binary)?);
     test.env("FIRN_KILL_SLOWDOWN", KILL_SLOWDOWN);
     run("tests under qemu", test.arg("--show-output").args(TESTS))

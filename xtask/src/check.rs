@@ -43,8 +43,18 @@ fn tidy() -> Result {
 }
 
 fn clippy() -> Result {
-    let mut clippy = workspace_command("clippy --all-targets --keep-going");
-    run("clippy", clippy.args(["--", DENY_WARNINGS]))
+    clippy_with(&["--keep-going", "--", DENY_WARNINGS])
+}
+
+/// `--all-targets` leaves out the test binaries that have `test = false`, and overrides `--test`. So this runs twice.
+pub(crate) fn clippy_with(args: &[&str]) -> Result {
+    for targets in ["--all-targets", "--test=*"] {
+        run(
+            "clippy",
+            workspace_command(&format!("clippy {targets}")).args(args),
+        )?;
+    }
+    Ok(())
 }
 
 /// No test of CI enables the planted bugs, so nothing else compiles them.

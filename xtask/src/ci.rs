@@ -20,6 +20,9 @@ use crate::{
 /// Where nextest reports the time of each test.
 const REPORT: &str = "target/nextest/default/junit.xml";
 
+/// Selects every test binary. Without `--test`, cargo leaves out those that have `test = false`.
+const ALL_BINARIES: [&str; 4] = ["--lib", "--bins", "--examples", "--test=*"];
+
 const LOOM_PREEMPTIONS: &str = "1";
 
 /// The seed of the simulator's runs that differ from commit to commit.
@@ -60,7 +63,10 @@ fn run_tests(steps: &mut Steps) {
 }
 
 fn build() -> Result {
-    run("build", &mut workspace_command("test --no-run"))
+    run(
+        "build",
+        workspace_command("test --no-run").args(ALL_BINARIES),
+    )
 }
 
 /// The README's command. It includes tidy and the examples in the documentation.
@@ -71,19 +77,18 @@ fn quick_tests() -> Result {
 /// Runs what `cargo test` leaves out.
 fn other_tests() -> Result {
     let metadata = json_of(&mut cargo_command("metadata --no-deps --format-version 1"))?;
-    let listing = json_of(&mut nextest("list --message-format json")?)?;
+    let listing = json_of(nextest("list --message-format json")?.args(ALL_BINARIES))?;
     let filters = filters_of_other_tests(&metadata, &listing);
     let filters = filters.ok_or("cannot read the list of tests that nextest printed")?;
     pool(&Vec::from_iter(filters.iter().map(String::as_str)))
 }
 
-/// Arguments that select the ignored tests of the default members, and all tests of other packages. They name each
-/// test, because nextest has no filter for ignored ones.
+/// Arguments that select the ignored tests of the binaries that `cargo test` runs, and all tests of the others. They
+/// name each test, because nextest has no filter for ignored ones.
 fn filters_of_other_tests(metadata: &Value, listing: &Value) -> Option<Vec<String>> {
-    let default_members = metadata["workspace_default_members"].as_array()?;
     let mut filters = Vec::new();
     for (binary, suite) in listing["rust-suites"].as_object()? {
-        if !default_members.contains(suite.get("package-id")?) {
+        if !is_run_by_cargo_test(metadata, suite)? {
             filters.push(format!("--filterset=binary_id(={binary})"));
             continue;
         }
@@ -94,6 +99,23 @@ fn filters_of_other_tests(metadata: &Value, listing: &Value) -> Option<Vec<Strin
         }
     }
     Some(filters)
+}
+
+fn is_run_by_cargo_test(metadata: &Value, suite: &Value) -> Option<bool> {
+    let id = suite.get("package-id")?;
+    if !metadata["workspace_default_members"]
+        .as_array()?
+        .contains(id)
+    {
+        return Some(false);
+    }
+    let packages = metadata["packages"].as_array()?;
+    let package = packages.iter().find(|package| package["id"] == *id)?;
+    let is_of_suite = |target: &&Value| {
+        target["name"] == suite["binary-name"] && target["kind"][0] == suite["kind"]
+    };
+    let target = package["targets"].as_array()?.iter().find(is_of_suite)?;
+    target["test"].as_bool()
 }
 
 fn json_of(command: &mut Command) -> Result<Value> {
@@ -124,11 +146,19 @@ fn run_pool(mut nextest: Command, args: &[&str]) -> Result {
         println!("{COMMIT_SEED}={seed}");
         nextest.env(COMMIT_SEED, seed);
     }
+    if !args.iter().any(|arg| selects_binaries(arg)) {
+        nextest.args(ALL_BINARIES);
+    }
     run_with_temporary_dir("tests", nextest.args(args))
 }
 
+fn selects_binaries(arg: &str) -> bool {
+    let flag = arg.split('=').next().unwrap_or(arg);
+    ["--lib", "--bin", "--bins", "--test", "--tests"].contains(&flag)
+}
+
 /// A test that is killed cannot delete its files, and a full disk would fail later steps and later runs.
-fn run_with_temporary_dir(step_name: &str, command: &mut Command) -> Result {
+pub(crate) fn run_with_temporary_dir(step_name: &str, command: &mut Command) -> Result {
     let temporary = create_temporary_dir()?;
     let outcome = run(step_name, command.env("TMPDIR", &temporary));
     if let Err(error) = fs::remove_dir_all(&temporary) {
@@ -173,14 +203,26 @@ mod tests {
 
     #[test]
     fn the_pool_gets_exactly_the_tests_that_cargo_test_leaves_out() {
-        let metadata = json!({"workspace_default_members": ["product"]});
-        let tests = json!({"quick": {"ignored": false}, "slow": {"ignored": true}});
+        let targets = json!([
+            {"name": "it", "kind": ["test"], "test": true},
+            {"name": "racing", "kind": ["test"], "test": false},
+        ]);
+        let metadata = json!({
+            "workspace_default_members": ["product"],
+            "packages": [{"id": "product", "targets": targets}],
+        });
+        let suite = |package: &str, name: &str| {
+            let tests = json!({"quick": {"ignored": false}, "slow": {"ignored": true}});
+            json!({"package-id": package, "binary-name": name, "kind": "test", "testcases": tests})
+        };
         let listing = json!({"rust-suites": {
-            "product::it": {"package-id": "product", "testcases": tests},
-            "tool": {"package-id": "tool", "testcases": tests},
+            "product::it": suite("product", "it"),
+            "product::racing": suite("product", "racing"),
+            "tool": suite("tool", "tool"),
         }});
         let expected = [
             "--filterset=binary_id(=product::it) & test(=slow)",
+            "--filterset=binary_id(=product::racing)",
             "--filterset=binary_id(=tool)",
         ];
         assert_eq!(

@@ -1,29 +1,29 @@
 //! Checks the features that cargo resolves:
 //!
-//! * The tests of the whole workspace reuse the build of `cargo test`. If the simulator or a tool enabled one more
-//!   feature of a crate, cargo would compile that crate again, and every crate above it.
-//! * tokio's `test-util` does not reach the binary of `cargo build`.
+//! * The tests of the whole workspace reuse the build of `cargo run`. If a test or a tool enabled one more feature of
+//!   a crate, cargo would compile that crate again, and every crate above it.
+//! * tokio's `test-util` does not reach the binary of the packages.
 
 use std::collections::BTreeSet;
 
 use crate::{Result, cargo_command, stdout};
 
 pub(crate) fn check() -> Result {
-    if can_pause_time(&packages("--edges normal,build")?) {
-        return Err(
-            "`cargo build` enables tokio's `test-util`; move it to [dev-dependencies]".into(),
-        );
+    if can_pause_time(&packages("--edges normal,build --package firn")?) {
+        return Err("`firn` enables tokio's `test-util`; move it to [dev-dependencies]".into());
     }
-    let default = packages("--edges normal,build,dev")?;
+    let product = packages("--edges normal,build")?;
+    let tests = packages("--edges normal,build,dev")?;
     let workspace = packages("--edges normal,build,dev --workspace")?;
-    let changed = changed_packages(&default, &workspace);
+    let mut changed = changed_packages(&product, &tests);
+    changed.extend(changed_packages(&tests, &workspace));
     if changed.is_empty() {
         return Ok(());
     }
     Err(format!(
-        "these crates have more features in `cargo test --workspace` than in `cargo test`, so CI would compile them \
-         twice; find the features with `cargo tree --workspace -e features -i CRATE`, and enable them in the root's \
-         [dev-dependencies]:\n{}",
+        "these crates have more features in the tests than in `cargo run`, so cargo would compile them twice; find \
+         the features with `cargo tree --workspace -e features -i CRATE`, and enable them in \
+         tests/features/Cargo.toml:\n{}",
         changed.join("\n")
     ))
 }

@@ -101,7 +101,7 @@ const SHARDS: LongTest = LongTest {
 /// Selects every ignored test whose name contains `_redis`.
 pub(crate) const REDIS: LongTest = LongTest {
     name: "redis",
-    binaries: "--test server --test cluster --test command",
+    binaries: "--test server --test cluster --test command --test promises",
     filter: "--ignored _redis",
     settings: &[
         ("--commands", "RESP_COMMANDS", Some("200000")),

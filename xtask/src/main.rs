@@ -11,6 +11,7 @@
 
 mod arm;
 mod background;
+mod busy_machine;
 mod chart;
 mod check;
 mod ci;
@@ -73,6 +74,9 @@ Generated files:
 Long test runs:
   full-size [ARGS]
                   Like `test`, but with the full form of the tests that CI runs in a short one
+  busy-machine [--beside-build N] [--with-pauses N]
+                  Run `cargo test` N times beside a build, and N times while its processes are stopped
+                  at random for up to two seconds (both 5)
   crash [--points N] [--seed S]
                   Simulate power loss at N file operations
   model [--seeds N] [--seed S]
@@ -200,6 +204,7 @@ const COMMANDS: &[(&str, Task)] = &[
     ("backup-lag", long_tests::backup_lag),
     ("backup-model", |args| long_tests::BACKUP_MODEL.run(args)),
     ("bench", bench),
+    ("busy-machine", busy_machine::check),
     ("check", |_| check::run_all()),
     ("ci", ci::run_parts),
     ("client-examples", client_examples::run_all),
@@ -281,8 +286,7 @@ fn workloads(args: &[&str]) -> Result {
 }
 
 fn fix() -> Result {
-    let mut clippy = workspace_command("clippy --all-targets --fix --allow-dirty");
-    run("clippy", &mut clippy)?;
+    check::clippy_with(&["--fix", "--allow-dirty"])?;
     check::rustfmt(&[])?;
     docs()
 }
@@ -303,9 +307,9 @@ fn proto() -> Result {
     run("proto", test.env("UPDATE", "1"))
 }
 
-/// Builds `firn`, and returns its path. Naming a test makes cargo reuse the build of `cargo test`.
+/// Builds `firn`, and returns its path.
 fn build_firn() -> Result<PathBuf> {
-    run("build", &mut cargo_command("build --bin firn --test tidy"))?;
+    run("build", &mut cargo_command("build --bin firn"))?;
     Ok(target("debug").join("firn"))
 }
 

@@ -103,7 +103,7 @@ fn build(options: Options) -> Result {
         None => {
             run(
                 "build",
-                &mut cargo_command("build --profile dist --locked --bin firn"),
+                &mut cargo_command("build --profile dist --locked --package firn"),
             )?;
             target("dist/firn")
         }

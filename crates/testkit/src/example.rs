@@ -9,6 +9,7 @@ use firn_server::config::Config;
 use tokio::runtime::Runtime;
 
 use crate::server::{At, Store};
+use crate::timers;
 use crate::wait::until;
 
 const USER: &str = "ada";
@@ -106,7 +107,10 @@ impl Example {
     fn start(layout: &[usize], configure: fn(At, &mut Config)) -> Self {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
+        let patient = timers::config_with(&timers::CLUSTER);
         let store = runtime.block_on(Store::clusters(layout, |at, config| {
+            config.election_timeout = patient.election_timeout;
+            config.request_timeout = patient.request_timeout;
             config.resp = None;
             config.join_token_file = None;
             configure(at, config);
@@ -132,7 +136,7 @@ impl Example {
     }
 
     fn builder(&self) -> Builder {
-        let builder = Client::builder(self.address(0));
+        let builder = Client::builder(self.address(0)).deadline(timers::CLIENT_DEADLINE);
         if self.has_login {
             builder.user(USER, PASSWORD)
         } else {

@@ -65,7 +65,7 @@ impl Reply {
 
 impl Connection {
     pub fn open(address: &str) -> io::Result<Self> {
-        Self::on(TcpStream::connect(address)?, Duration::from_secs(60))
+        Self::on(TcpStream::connect(address)?, crate::wait::TIMEOUT)
     }
 
     /// Wraps an existing connection, with `max_wait` as the I/O timeout.

@@ -1,10 +1,11 @@
 //! A minimal client over a raw socket that parses every RESP2 and RESP3 type.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+use crate::wait::TIMEOUT;
 
 /// A parsed RESP reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,7 +110,7 @@ impl Resp {
                 return Some(reply);
             }
             let reading = self.stream.read_buf(&mut self.buffer);
-            let read = tokio::time::timeout(Duration::from_secs(30), reading).await;
+            let read = tokio::time::timeout(TIMEOUT, reading).await;
             match read.expect("the server neither answered nor closed") {
                 Ok(0) | Err(_) => return None,
                 Ok(_) => {}

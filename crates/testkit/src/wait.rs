@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// How long a test waits for a server, generous enough for a busy machine.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Blocks the thread until `poll` returns a value. Fails the test with `what` after [`TIMEOUT`].
 #[track_caller]

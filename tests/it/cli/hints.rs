@@ -2,8 +2,7 @@
 
 use firn_testkit::http::Connection;
 use firn_testkit::process::{Node, Server, TestDir, wait_until_all_ready};
-
-use crate::manual::redis_cli;
+use firn_testkit::redis_cli;
 
 fn redis(server: &Server, words: &[&str]) -> String {
     let mut listeners = server.ready_line.split_whitespace();

@@ -2,6 +2,7 @@
 
 mod command;
 mod ledger;
+mod manual;
 pub(crate) mod packages;
 mod proxy;
 mod rust;

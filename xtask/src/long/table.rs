@@ -102,6 +102,7 @@ pub(super) const CHECKS: &[Check] = &[
 
     alone("console", "tests/console/run.sh FIRN").needs(&[Namespace, NODE, Programs("chromium")]),
     alone("balance", "xtask workloads balance FIRN").sizes("256 30", ""),
+    alone("busy-machine", "xtask busy-machine").sizes("--beside-build 1 --with-pauses 1", ""),
     alone("growth", "xtask workloads growth FIRN"),
     alone("churn", "xtask workloads churn FIRN server").sizes("5", ""),
     alone("churn-cluster", "xtask workloads churn FIRN cluster").only_in_full("churn is its short form"),

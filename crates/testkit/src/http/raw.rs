@@ -2,10 +2,11 @@
 //! also those that its headers do not announce.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+use crate::wait::TIMEOUT;
 
 use crate::http::Reply;
 
@@ -36,7 +37,7 @@ pub async fn request(
 pub async fn read_reply(stream: &mut TcpStream) -> Reply {
     let mut bytes = Vec::new();
     let reading = stream.read_to_end(&mut bytes);
-    let read = tokio::time::timeout(Duration::from_secs(30), reading).await;
+    let read = tokio::time::timeout(TIMEOUT, reading).await;
     read.expect("the server neither answered nor closed")
         .unwrap();
     parse_reply(&bytes)
@@ -46,7 +47,7 @@ pub async fn read_reply(stream: &mut TcpStream) -> Reply {
 pub async fn read_rest(stream: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
     let reading = stream.read_to_end(&mut bytes);
-    let read = tokio::time::timeout(Duration::from_secs(30), reading).await;
+    let read = tokio::time::timeout(TIMEOUT, reading).await;
     read.expect("the server did not close").unwrap();
     String::from_utf8_lossy(&bytes).into_owned()
 }

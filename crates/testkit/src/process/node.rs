@@ -10,6 +10,7 @@ use super::child::{self, ChildExt};
 use super::run::{TestDir, command_of, remove_settings};
 use crate::address::free_address;
 use crate::http::{Connection, Reply};
+use crate::timers;
 use crate::wait::until;
 
 /// A node of a cluster, or a single server. A change of a field takes effect at the next start.
@@ -21,6 +22,8 @@ pub struct Node {
     pub resp: String,
     pub peer: String,
     pub flags: Vec<String>,
+    /// Settings in the environment. Flags override them.
+    pub variables: Vec<(&'static str, &'static str)>,
     /// Another `firn` binary than this build.
     pub build: Option<PathBuf>,
     /// The network namespace in which the process runs.
@@ -40,6 +43,7 @@ impl Node {
             resp: "off".into(),
             peer: free_address(),
             flags: Vec::new(),
+            variables: Vec::new(),
             build: None,
             namespace: None,
             is_standalone: false,
@@ -83,6 +87,11 @@ impl Node {
 
     fn spawn(&mut self, extra: &[&str]) {
         let mut command = self.program();
+        // An older release refuses variables that it does not know.
+        if self.build.is_none() {
+            command.envs(timers::SERVER);
+        }
+        command.envs(self.variables.iter().copied());
         command.arg("serve").arg("--data-dir").arg(&self.dir);
         command.args(["--http", &self.http, "--resp", &self.resp]);
         if !self.is_standalone {

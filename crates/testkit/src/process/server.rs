@@ -7,6 +7,7 @@ use std::sync::mpsc;
 
 use super::child::{self, ChildExt};
 use super::run::{ProcessOutput, command};
+use crate::timers;
 use crate::wait::TIMEOUT;
 
 /// A server that is ready.
@@ -101,10 +102,13 @@ impl Drop for Server {
 
 /// Spawns a server with piped output.
 pub fn spawn(dir: &Path, extra: &[&str]) -> Child {
-    spawn_through(command(), dir, extra)
+    let mut command = command();
+    command.envs(timers::SERVER);
+    spawn_through(command, dir, extra)
 }
 
-/// Like [`spawn`], but through `command`, which must pass the appended arguments to `firn`.
+/// Like [`spawn`], but through `command`, which must pass the appended arguments to `firn`. That may be an older
+/// release, so its timers keep their defaults.
 pub fn spawn_through(mut command: Command, dir: &Path, extra: &[&str]) -> Child {
     command
         .arg("serve")

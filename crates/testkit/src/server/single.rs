@@ -18,6 +18,7 @@ use super::data_dir::DataDir;
 use super::task::ServerTask;
 use crate::http::Reply;
 use crate::http::raw::{read_reply, request};
+use crate::timers;
 
 /// A single server on its own ports. Dropping it deletes its data directory.
 #[derive(Debug)]
@@ -72,7 +73,7 @@ impl Running {
             http: "127.0.0.1:0".into(),
             resp: Some("127.0.0.1:0".into()),
             memory_bytes: 64 << 20,
-            ..Config::default()
+            ..timers::config_with(&timers::SERVER)
         };
         change(&mut config);
         let server = Server::start_in(env, config).await.unwrap();
@@ -85,6 +86,7 @@ impl Running {
             client: Client::builder(&address.to_string())
                 .idempotency_keys(false)
                 .retries(4)
+                .deadline(timers::CLIENT_DEADLINE)
                 .build()
                 .unwrap(),
             dialects: server.dialect_addrs(),

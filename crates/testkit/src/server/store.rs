@@ -20,6 +20,7 @@ use super::network::{Faults, Faulty};
 use super::task::ServerTask;
 use crate::address::free_address;
 use crate::checks::protocols::Protocols;
+use crate::timers;
 use crate::wait::eventually;
 
 /// The election timeout of a cluster of several nodes. With the default, a busy machine delays heartbeats enough to
@@ -88,7 +89,7 @@ impl Store {
                     join_token_file: Some(token.clone()),
                     memory_bytes: 32 << 20,
                     move_rate: 0,
-                    ..Config::default()
+                    ..timers::config_with(&timers::SERVER)
                 };
                 if nodes > 1 {
                     config.election_timeout = ELECTION_TIMEOUT;

@@ -1,21 +1,32 @@
-//! Runs the programs of the guides with the installed clients. The blocks of one language are one program.
+//! Runs the programs of the README and the guides with the installed clients.
+//!
+//! The blocks of one language in a guide are one program.
 
 use std::fs;
+use std::path::Path;
 
+use firn_testkit::page::{Block, blocks, matches};
 use firn_testkit::process::{Server, TestDir, child};
 
-use super::docs;
-use super::page::{blocks, matches};
 use crate::clients::packages::Projects;
 
-const PAGES: [&str; 3] = ["guides/clients.md", "guides/lock.md", "guides/watch.md"];
+const PAGES: [&str; 3] = [
+    "docs/guides/clients.md",
+    "docs/guides/lock.md",
+    "docs/guides/watch.md",
+];
+
+fn blocks_of(page: &str) -> Vec<Block> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
+    blocks(&fs::read_to_string(path).unwrap())
+}
 
 #[test]
 #[ignore = "needs Python and npm: cargo xtask test"]
 fn the_programs_print_what_their_pages_show() {
     let projects = Projects::install();
     for page in PAGES {
-        let blocks = blocks(&fs::read_to_string(docs().join(page)).unwrap());
+        let blocks = blocks_of(page);
         let text_in = |language: &str| {
             let chosen = blocks.iter().filter(|block| block.language == language);
             String::from_iter(chosen.map(|block| format!("{}\n", block.text)))
@@ -36,4 +47,20 @@ fn the_programs_print_what_their_pages_show() {
             );
         }
     }
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn the_python_example_reads_its_write() {
+    let projects = Projects::install();
+    let test_dir = TestDir::new();
+    let server = Server::start(&test_dir.path("d"), &[]);
+    let blocks = blocks_of("README.md");
+    let example = blocks.iter().find(|block| block.language == "python");
+    let program = example
+        .unwrap()
+        .text
+        .replace("127.0.0.1:8080", &server.address);
+    let printed = child::succeed(projects.python().args(["-c", &program]));
+    assert_eq!(printed, b"user/4 Edsger\n");
 }

@@ -1,9 +1,8 @@
 //! Runs the README's commands and parses its configuration. Its Rust example is compiled as a doctest of the engine.
 
-use firn_testkit::process::{Server, TestDir, child};
+use firn_testkit::page::{Block, blocks};
+use firn_testkit::process::TestDir;
 
-use crate::clients::packages::Projects;
-use crate::manual::page::{Block, blocks};
 use crate::manual::shell::{RedisCli, Shell};
 
 const README: &str = include_str!("../../../README.md");
@@ -38,17 +37,4 @@ fn the_example_configuration_is_valid() {
         checked += 1;
     }
     assert!(checked > 0);
-}
-
-#[test]
-#[ignore = "needs Python and npm: cargo xtask test"]
-fn the_python_example_reads_its_write() {
-    let projects = Projects::install();
-    let test_dir = TestDir::new();
-    let server = Server::start(&test_dir.path("d"), &[]);
-    let program = blocks_in("python")[0]
-        .text
-        .replace("127.0.0.1:8080", &server.address);
-    let printed = child::succeed(projects.python().args(["-c", &program]));
-    assert_eq!(printed, b"user/4 Edsger\n");
 }

@@ -1,14 +1,14 @@
 //! Sends a Redis command, and shows the reply as `redis-cli` does on a terminal. `cargo test` needs no Redis.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
-use firn_testkit::resp::{Reply, encode, parse};
-use firn_testkit::wait::TIMEOUT;
+use crate::resp::{Reply, encode, parse};
+use crate::wait::TIMEOUT;
 
 const READ_BYTES: usize = 4096;
 
-pub(crate) fn run(address: &str, words: &[&str]) -> String {
+pub fn run(address: &str, words: &[&str]) -> String {
     let words: Vec<_> = words.iter().map(|word| word.as_bytes()).collect();
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -16,7 +16,11 @@ pub(crate) fn run(address: &str, words: &[&str]) -> String {
     let mut received = Vec::new();
     loop {
         let mut buffer = [0; READ_BYTES];
-        let count = stream.read(&mut buffer).unwrap();
+        let count = match stream.read(&mut buffer) {
+            // A read with a timeout ends when its process is stopped and continued.
+            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+            read => read.unwrap(),
+        };
         assert!(count > 0, "the server closed the connection");
         received.extend_from_slice(&buffer[..count]);
         if let Some((reply, _)) = parse(&received) {

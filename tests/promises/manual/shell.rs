@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use firn_testkit::address::free_address;
 use firn_testkit::certificates::{authority, issue};
+use firn_testkit::page::{Block, Step, blocks, matches};
 use firn_testkit::process::child::ChildExt;
 use firn_testkit::process::{TestDir, child, this_build};
 use firn_testkit::wait::{TIMEOUT, until};
+use firn_testkit::{redis_cli, timers};
 
 use super::load::Load;
-use super::page::{Block, Step, blocks, matches};
-use super::redis_cli;
 
 /// Numbers that are ports in the manual. Each is replaced by a reserved one.
 const PORTS: [RangeInclusive<u16>; 4] = [6379..=6389, 7001..=7009, 8080..=8099, 26379..=26379];
@@ -25,8 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const CLUSTER_PAGE: &str = include_str!("../../../docs/start/three-nodes.md");
 /// The number of its blocks that start the cluster and wait for it.
 const CLUSTER_BLOCKS: usize = 2;
-/// A busy machine must cause no election and no timeout.
-const PATIENT_SETTINGS: [(&str, &str); 2] = [
+/// The pages with clusters wait for elections and for refusals, so these are only somewhat longer than the defaults.
+const CLUSTER_TIMERS: [(&str, &str); 2] = [
     ("FIRN_CLUSTER_ELECTION_TIMEOUT", "2s"),
     ("FIRN_CLUSTER_REQUEST_TIMEOUT", "30s"),
 ];
@@ -306,7 +306,8 @@ impl Shell {
         sh.env("FIRN_SERVER", &http)
             .env("FIRN_HTTP", &http)
             .env("FIRN_RESP", resp);
-        sh.envs(PATIENT_SETTINGS).envs(&self.exported);
+        sh.envs(timers::SERVER).envs(CLUSTER_TIMERS);
+        sh.envs(&self.exported);
         sh
     }
 

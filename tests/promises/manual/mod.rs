@@ -3,16 +3,14 @@
 //! "Write a guide" in `CONTRIBUTING.md` describes the blocks and their markers.
 
 mod load;
-pub(crate) mod page;
-mod programs;
 mod readme;
-pub(crate) mod redis_cli;
 pub(crate) mod shell;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use self::page::{Block, blocks};
+use firn_testkit::page::{Block, blocks};
+
 use self::shell::{RedisCli, Shell};
 
 /// The page that needs a real Redis.

@@ -1,4 +1,4 @@
-//! Finds the code blocks and the commands of a page.
+//! Finds the code blocks and the commands of a page of the manual.
 
 const FENCE: &str = "```";
 const PROMPT: &str = "$ ";
@@ -9,20 +9,22 @@ const OTHER_LANGUAGES: [&str; 11] = [
     "csharp", "go", "ini", "java", "js", "python", "rust", "text", "toml", "ts", "yaml",
 ];
 
-pub(crate) struct Block {
-    pub(crate) language: String,
-    pub(crate) text: String,
+#[derive(Debug)]
+pub struct Block {
+    pub language: String,
+    pub text: String,
     /// The comments since the previous block, without their delimiters.
-    pub(super) markers: Vec<String>,
+    pub markers: Vec<String>,
 }
 
-pub(super) struct Step {
-    pub(super) command: String,
+#[derive(Debug)]
+pub struct Step {
+    pub command: String,
     /// `None` if the page does not show the output.
-    pub(super) output: Option<String>,
+    pub output: Option<String>,
 }
 
-pub(crate) fn blocks(page: &str) -> Vec<Block> {
+pub fn blocks(page: &str) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut markers = Vec::new();
     let mut lines = page.lines();
@@ -49,7 +51,7 @@ pub(crate) fn blocks(page: &str) -> Vec<Block> {
 }
 
 impl Block {
-    pub(super) fn is_runnable(&self) -> bool {
+    pub fn is_runnable(&self) -> bool {
         let is_excused = self
             .markers
             .iter()
@@ -57,7 +59,7 @@ impl Block {
         !is_excused && !OTHER_LANGUAGES.contains(&self.language.as_str())
     }
 
-    pub(super) fn steps(&self) -> Vec<Step> {
+    pub fn steps(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         for line in self.text.replace("\\\n", "").lines() {
             if self.language != "console" {
@@ -82,7 +84,7 @@ impl Block {
 }
 
 /// Whether `printed` is the `expected` output, apart from wildcards.
-pub(super) fn matches(expected: &str, printed: &str) -> bool {
+pub fn matches(expected: &str, printed: &str) -> bool {
     let Some((head, tail)) = expected.split_once(WILDCARD) else {
         return expected == printed;
     };

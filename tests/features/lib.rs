@@ -1,0 +1,9 @@
+//! Makes `cargo run`, `cargo test` and CI share one build. The usual name of such a crate is "workspace hack".
+//!
+//! Cargo compiles a dependency with the features that the selected packages ask for. Tests ask for more: for example,
+//! they pause tokio's clock. So `cargo test` would compile tokio again after `cargo run`, and every crate above it.
+//!
+//! This crate asks for those features all the time, and is a default member of the workspace. Nothing depends on it, so
+//! `cargo install` and the packages, which select only `firn`, do not get them.
+//!
+//! `cargo xtask check` fails if a feature is missing here.
