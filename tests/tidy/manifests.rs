@@ -314,20 +314,30 @@ fn a_section_ends_at_the_next() {
 #[test]
 fn dist_fully_optimizes_what_release_does_not() {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
-    let levels_of = |profile: &str| {
+    let values_of = |profile: &str, setting: &str| {
         let heading = format!("[profile.{profile}.package]");
         let (_, rest) = manifest.split_once(&heading).unwrap();
-        let mut levels = BTreeMap::new();
+        let mut values = BTreeMap::new();
         for line in rest.lines().take_while(|line| !line.starts_with('[')) {
-            if !line.is_empty() && !line.starts_with('#') && !line.contains(".strip = ") {
-                let (package, level) = line.split_once(".opt-level = ").expect(line);
-                levels.insert(package, level);
+            if !line.is_empty() && !line.starts_with('#') {
+                let (key, value) = line.split_once(" = ").expect(line);
+                let (package, name) = key.split_once('.').expect(line);
+                if name == setting {
+                    values.insert(package, value);
+                }
             }
         }
-        levels
+        values
     };
-    let mut levels = levels_of("release");
-    levels.extend(levels_of("dist"));
+    let mut units = values_of("release", "codegen-units");
+    units.extend(values_of("dist", "codegen-units"));
+    units.retain(|_, count| *count != "1");
+    assert!(
+        units.is_empty(),
+        "set these to 1 in [profile.dist.package]: {units:?}"
+    );
+    let mut levels = values_of("release", "opt-level");
+    levels.extend(values_of("dist", "opt-level"));
     levels.retain(|_, level| *level != "3");
     assert!(
         levels.is_empty(),
