@@ -4,6 +4,6 @@
 //! they pause tokio's clock. So `cargo test` would compile tokio again after `cargo run`, and every crate above it.
 //!
 //! This crate asks for those features all the time, and is a default member of the workspace. Nothing depends on it, so
-//! `cargo install` and the packages, which select only `firn`, do not get them.
+//! `cargo install` and builds with `-p firn` do not get them. Cargo cannot choose features by the profile.
 //!
 //! `cargo xtask check` fails if a feature is missing here.

@@ -2,7 +2,7 @@
 //!
 //! * The tests of the whole workspace reuse the build of `cargo run`. If a test or a tool enabled one more feature of
 //!   a crate, cargo would compile that crate again, and every crate above it.
-//! * tokio's `test-util` does not reach the binary of the packages.
+//! * tokio's `test-util` does not reach the binary of `-p firn`, which is the one for real use.
 
 use std::collections::BTreeSet;
 

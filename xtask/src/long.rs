@@ -194,7 +194,7 @@ impl Run {
         let build = || {
             run(
                 "release build",
-                &mut cargo_command("build --quiet --release --locked"),
+                &mut cargo_command("build --quiet --release --locked --package firn"),
             )?;
             Ok(target("release/firn"))
         };

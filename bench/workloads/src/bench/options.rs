@@ -125,7 +125,7 @@ impl Options {
     /// Builds the server unless it was given, and checks that it runs.
     pub(super) fn build(&self) -> Result {
         if !self.is_prebuilt {
-            cargo_build(&["--locked", "--profile", &self.profile])?;
+            cargo_build(&["--locked", "--package=firn", "--profile", &self.profile])?;
         }
         self.builds()
             .try_for_each(|build| machine::version(&build.path).map(drop))

@@ -1,5 +1,6 @@
-//! The figures of the README: one run of each `firn demo`. A figure's system is its command.
+//! The figures of the README: one run of each `firn demo`, and many failovers. A figure's system is its command.
 
+use std::iter::repeat_n;
 use std::process::Command;
 
 use serde_json::Value;
@@ -13,6 +14,8 @@ use crate::bench::results::{P50, P99, RATE, Results, TIME};
 /// The `memory` of the server in `firn demo memory` and `throughput`.
 const MEMORY_MIB: f64 = 32.0;
 const FLOOD_PERCENT: u64 = 200;
+/// The pause of a failover varies widely, so the README quotes the median of so many.
+const FAILOVERS: usize = 21;
 
 fn number(row: &Value, name: &str) -> Result<f64> {
     Ok(row[name]
@@ -30,19 +33,18 @@ fn last_row(report: &Value, is_wanted: fn(&Value) -> bool) -> &Value {
 }
 
 pub(super) fn run(options: &Options, results: &mut Results) -> Result {
-    for demo in [
-        "latency",
-        "throughput",
-        "memory",
-        "crash",
-        "load",
-        "failover",
-    ] {
+    let single_runs = ["latency", "throughput", "memory", "crash", "load"];
+    let failovers = if options.is_quick { 1 } else { FAILOVERS };
+    for demo in single_runs
+        .into_iter()
+        .chain(repeat_n("failover", failovers))
+    {
         let mut command = Command::new(&options.firn.path);
         command.args(["demo", demo, "--quiet", "--format=json"]);
-        if options.is_quick {
-            let time = if demo == "failover" { "4s" } else { "1s" };
-            command.args(["--size=64MiB", "--time", time]);
+        if demo == "failover" {
+            command.arg("--time=4s");
+        } else if options.is_quick {
+            command.args(["--size=64MiB", "--time=1s"]);
         }
         let report: Value = serde_json::from_str(&machine::output(&mut command)?)?;
         let last = last_row(&report, |_| true);
@@ -82,11 +84,12 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
                 let name = "p99 of a light client's gets and puts, beside a flood of large requests on 64 connections";
                 add(name, P99, seconds(row, "light_p99_ms")?);
             }
-            _ => add(
-                "pause of writes after `kill -9` of the leader of three",
-                TIME,
-                seconds(&report, "gap_ms")?,
-            ),
+            _ => {
+                let name = format!(
+                    "pause of eight busy writers after `kill -9` of the leader of three; median of {failovers} runs"
+                );
+                add(&name, TIME, seconds(&report, "gap_ms")?);
+            }
         }
     }
     Ok(())
