@@ -20,6 +20,6 @@ pub(crate) fn warn_about_server(client: &Client) {
 fn warn_about(program: &str) {
     warn(format_args!(
         "warning: {program} is a debug build, which is not optimized, so these figures are many times too slow: \
-         build it with --release"
+         run `cargo build --release -p firn`"
     ));
 }

@@ -58,3 +58,5 @@ jobs:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo test --locked --no-fail-fast
       - run: cargo test --locked --no-fail-fast --test command --test server --test cluster --test peer
+      # The other tests that race with a timer.
+      - run: cargo test --locked --lib --test engine -- --ignored transactions::threads:: raft::rt::

@@ -16,7 +16,7 @@ root=$(cd "$here/../.." && pwd)
 target=${CARGO_TARGET_DIR:-$root/target}
 binary=${1:-$target/release/firn}
 scratch=${CLIENTS_DIR:-$target/clients}
-[ -x "$binary" ] || cargo build --release --manifest-path "$root/Cargo.toml"
+[ -x "$binary" ] || cargo build --release -p firn --manifest-path "$root/Cargo.toml"
 binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 mkdir -p "$scratch"
 scratch=$(cd "$scratch" && pwd)

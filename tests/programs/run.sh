@@ -28,7 +28,7 @@ programs=${PROGRAMS:-celery bullmq rq redis_py_locks flask_limiter django_redis 
 servers=${SERVERS:-redis firn cluster nodes failover}
 mover=${RANGE_MOVER:-}
 [ -z "$mover" ] || servers=${SERVERS:-nodes shards shard_failover}
-[ -x "$binary" ] || cargo build --release --manifest-path "$root/Cargo.toml"
+[ -x "$binary" ] || cargo build --release -p firn --manifest-path "$root/Cargo.toml"
 binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 mkdir -p "$scratch"
 scratch=$(cd "$scratch" && pwd)

@@ -77,13 +77,17 @@ fn a_second_shard_takes_over_a_range_and_batches_span_both() {
     });
     // The boundary is among the keys of each batch of the first writer.
     let command = format!(
-        "shards move --ns default --start 0/3/2 --to 1 --wait --server {}",
+        "shards move --ns default --start 0/2 --to 1 --wait --server {}",
         shards[0].http
     );
     let ledger = Ledger::write_during(&shards[0].http, |ledger| {
         test_dir.run(&Vec::from_iter(command.split(' '))).ok();
         ledger.wait_for_batches(BATCHES_AFTER_FAULT);
     });
+    for (key, shard) in [("0/1/0", 0), ("0/2/0", 1)] {
+        let owner = shards[0].json(&format!("/v1/shards/owner?key={key}"));
+        assert_eq!(owner["shard"], shard, "{owner}");
+    }
     for shard in &shards {
         ledger.check(&client_of(&shard.http));
     }

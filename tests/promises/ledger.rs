@@ -66,7 +66,7 @@ impl Ledger {
             for entry in client.range(ScanOptions::prefix(format!("{writer}/"))) {
                 let entry = entry.unwrap();
                 let key = str::from_utf8(&entry.key).unwrap();
-                let number = key.split('/').nth(1).unwrap();
+                let number = key.split('/').nth(2).unwrap();
                 assert_eq!(entry.value, number.as_bytes(), "{key}");
                 *keys_of_batch.entry(number.parse().unwrap()).or_default() += 1;
             }
@@ -99,7 +99,7 @@ impl Ledger {
 fn batch(writer: usize, number: u64) -> String {
     let mut ops = Vec::new();
     for part in 0..KEYS_PER_BATCH {
-        let key = format!("{writer}/{number}/{part}");
+        let key = format!("{writer}/{part}/{number}");
         ops.push(json!({"op": "put", "key": key, "value": number.to_string()}));
     }
     json!({"ops": ops}).to_string()

@@ -1,12 +1,15 @@
 //! The promises of a single server. `firn demo` measures their speed; these tests check its causes, and the data.
 
 use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use firn_client::{Batch, ScanOptions};
 use firn_io::rng::Rng;
+use firn_testkit::http::Connection;
 use firn_testkit::resp::{Reply, encode, ok};
-use serde_json::json;
+use firn_testkit::wait::until;
 
 use crate::ledger::Ledger;
 use crate::single::Single;
@@ -113,49 +116,58 @@ fn a_crash_loses_no_acknowledged_batch_and_leaves_no_part_of_one() {
 }
 
 #[test]
-fn under_a_flood_a_light_client_is_served_and_every_reply_is_true() {
+fn in_overload_a_light_client_is_served_and_every_reply_is_true() {
     const FLOODERS: u64 = 16;
-    const KEYS_PER_BATCH: u64 = 200;
-    const LIGHT_ROUNDS: u64 = 20;
-    let server = Single::start(&[]);
+    const VALUE_BYTES: usize = 200 << 10;
+    const LIGHT_ROUNDS: u64 = 10;
+    // There is room for two of the large values at a time.
+    let server = Single::start(&[
+        "--limits-inflight-bytes=512KiB",
+        "--limits-value-bytes=256KiB",
+        "--limits-body-bytes=256KiB",
+    ]);
     let client = server.client();
-    let send_batch = |prefix: &str| {
-        let put = |number| json!({"op": "put", "key": format!("{prefix}{number}"), "value": "v"});
-        let batch = json!({"ops": Vec::from_iter((0..KEYS_PER_BATCH).map(put))});
-        let reply = server.http("POST", "/v1/batch", &batch.to_string());
-        let stored = client
-            .count(ScanOptions::prefix(prefix.to_owned()))
-            .unwrap();
-        if reply.status == 200 {
-            assert_eq!(stored, KEYS_PER_BATCH);
-        } else {
-            reply.problem(503, "overloaded");
-            assert_eq!(stored, 0);
+    let refusals = AtomicU64::new(0);
+    let put_large_value = |key: &str| {
+        let value = value(0, VALUE_BYTES);
+        let mut connection = Connection::open(&server.node.http).unwrap();
+        // After a refusal, the server may close the connection before the value is sent.
+        let reply = connection.request("PUT", &format!("/v1/keys/{key}"), &value);
+        let is_stored = client.count(ScanOptions::prefix(key.to_owned())).unwrap() == 1;
+        match reply {
+            Ok(reply) if reply.status == 204 => assert!(is_stored),
+            Ok(reply) => {
+                reply.problem(503, "overloaded");
+                assert!(!is_stored);
+                refusals.fetch_add(1, Ordering::SeqCst);
+            }
+            Err(_) => assert!(!is_stored),
         }
     };
-    let light_client = server.client();
-    let light = thread::spawn(move || {
+    let use_lightly = || {
+        until("the flood causes no refusal", || {
+            (refusals.load(Ordering::SeqCst) > 0).then_some(())
+        });
+        let client = server.client();
         for round in 0..LIGHT_ROUNDS {
-            light_client.put("light", round.to_string()).unwrap();
-            let entry = light_client.get("light").unwrap().unwrap();
+            client.put("light", round.to_string()).unwrap();
+            let entry = client.get("light").unwrap().unwrap();
             assert_eq!(entry.value, round.to_string());
-        }
-    });
-    // The flood goes on until the light client is done.
-    let flood = |flooder: u64| {
-        for round in 0.. {
-            send_batch(&format!("{flooder}/{round}/"));
-            if light.is_finished() {
-                return;
-            }
         }
     };
     thread::scope(|scope| {
+        let light = Arc::new(scope.spawn(use_lightly));
         for flooder in 0..FLOODERS {
-            scope.spawn(move || flood(flooder));
+            let light = Arc::clone(&light);
+            scope.spawn(move || {
+                let mut round = 0;
+                while !light.is_finished() {
+                    put_large_value(&format!("{flooder}/{round}/"));
+                    round += 1;
+                }
+            });
         }
     });
-    light.join().unwrap();
 }
 
 #[test]

@@ -70,7 +70,7 @@ if [ -z "$short$mover" ] && ! "$redis" --version | grep -Fq "v=$release."; then
     echo "the suites are those of Redis $release: set REDIS_SERVER to a redis-server $release, or pass --short"
     exit 2
 fi
-[ -x "$binary" ] || cargo build --release --manifest-path "$root/Cargo.toml"
+[ -x "$binary" ] || cargo build --release -p firn --manifest-path "$root/Cargo.toml"
 binary=$(cd "$(dirname "$binary")" && pwd)/$(basename "$binary")
 scratch=${REDIS_DIR:-$target/redis}
 mkdir -p "$scratch/$results"

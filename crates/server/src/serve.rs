@@ -432,7 +432,7 @@ async fn run_with(
     );
     if cfg!(debug_assertions) {
         tracing::info!(
-            "this is a debug build, which is many times slower: for real use and for measuring, build with --release"
+            "this is a debug build, and many times slower: for real use or measuring, build with `--release -p firn`"
         );
     }
     if let Some(cluster) = &server.cluster {
