@@ -59,4 +59,4 @@ jobs:
       - run: cargo test --locked --no-fail-fast
       - run: cargo test --locked --no-fail-fast --test command --test server --test cluster --test peer
       # The other tests that race with a timer.
-      - run: cargo test --locked --lib --test engine -- --ignored transactions::threads:: raft::rt::
+      - run: cargo test --locked --lib --test engine -- --ignored workers_that_claim the_openraft_suite
