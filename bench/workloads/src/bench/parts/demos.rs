@@ -1,4 +1,4 @@
-//! The figures of the README: one run of each `firn demo`, and many failovers. A figure's system is its command.
+//! The figures of the README: the runs of each `firn demo`. A figure's system is its command.
 
 use std::iter::repeat_n;
 use std::process::Command;
@@ -16,6 +16,8 @@ const MEMORY_MIB: f64 = 32.0;
 const FLOOD_PERCENT: u64 = 200;
 /// The pause of a failover varies widely, so the README quotes the median of so many.
 const FAILOVERS: usize = 21;
+/// One stall can decide a p99.
+const FLOODS: usize = 3;
 
 fn number(row: &Value, name: &str) -> Result<f64> {
     Ok(row[name]
@@ -33,12 +35,12 @@ fn last_row(report: &Value, is_wanted: fn(&Value) -> bool) -> &Value {
 }
 
 pub(super) fn run(options: &Options, results: &mut Results) -> Result {
-    let single_runs = ["latency", "throughput", "memory", "crash", "load"];
+    let floods = if options.is_quick { 1 } else { FLOODS };
     let failovers = if options.is_quick { 1 } else { FAILOVERS };
-    for demo in single_runs
-        .into_iter()
-        .chain(repeat_n("failover", failovers))
-    {
+    let mut demos = vec!["latency", "throughput", "memory", "crash"];
+    demos.extend(repeat_n("load", floods));
+    demos.extend(repeat_n("failover", failovers));
+    for demo in demos {
         let mut command = Command::new(&options.firn.path);
         command.args(["demo", demo, "--quiet", "--format=json"]);
         if demo == "failover" {
