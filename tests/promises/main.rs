@@ -4,7 +4,7 @@
 //!
 //! * counts work, such as syncs and reads from the disk, and never measures time;
 //! * waits for a condition, and never for a duration;
-//! * uses servers with [long timers](firn_testkit::timers), and no key that expires.
+//! * uses servers with [long timers](firn_testkit::timers), and no key that expires within minutes.
 //!
 //! `cargo xtask busy-machine` checks that. A test that cannot follow these rules belongs in `tests/it`.
 #![allow(

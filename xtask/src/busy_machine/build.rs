@@ -7,13 +7,13 @@ use std::thread;
 use std::time::Duration;
 
 use super::processes::descendants;
-use crate::{Result, cargo_command, file_error, root, target};
+use crate::{Result, cargo_command, ci, file_error, root};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn keep_building(have_tests_ended: &AtomicBool) -> Result {
-    let dir = target("busy-machine");
     while !have_tests_ended.load(Ordering::SeqCst) {
+        let dir = ci::create_temporary_dir()?;
         let mut command = cargo_command("build --quiet --release --target-dir");
         let build = command.arg(&dir).current_dir(root()).spawn();
         let build = build.map_err(|error| format!("cannot start the build: {error}"))?;
