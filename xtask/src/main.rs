@@ -164,6 +164,8 @@ Other:
                   Measure FirnDB beside its rivals, and write docs/benchmarks.md. `bench --help` has more
   workloads growth|soak|churn|balance FIRN ...
                   Measure how costs grow with the data and with time, or how the balancer spreads a store
+  workloads overload FIRN [SET-UP|REQUEST|LOAD...]
+                  Print single cells of the benchmark's part `overload`
 
 Packages and releases:
   package [--binary FILE] [--image] [--lintian] [--newer-glibc]
@@ -273,12 +275,19 @@ fn main() -> ExitCode {
 }
 
 /// The clients share the machine with the servers, so they are optimized too.
+fn optimized_workloads(name: &str, args: &[&str]) -> Result {
+    let mut workloads = cargo_command("run --profile dist --package firn-workloads --");
+    run(name, workloads.arg(name).args(args))
+}
+
 fn bench(args: &[&str]) -> Result {
-    let mut workloads = cargo_command("run --profile dist --package firn-workloads -- bench");
-    run("bench", workloads.args(args))
+    optimized_workloads("bench", args)
 }
 
 fn workloads(args: &[&str]) -> Result {
+    if let ["overload", rest @ ..] = args {
+        return optimized_workloads("overload", rest);
+    }
     run(
         "workloads",
         Command::new(build_tool("firn-workloads")?).args(args),

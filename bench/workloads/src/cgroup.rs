@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::Result;
 
-const ROOT: &str = "/sys/fs/cgroup";
+pub(crate) const ROOT: &str = "/sys/fs/cgroup";
 /// A rate that no disk reaches. Some kernels count the I/O of a v1 cgroup only if it has a limit.
 const NO_THROTTLE: u64 = 1 << 40;
 
@@ -23,19 +23,48 @@ pub(crate) struct Cgroup {
     disk: String,
 }
 
-fn write(dir: &Path, name: &str, text: impl ToString) -> Result {
+pub(crate) fn write(dir: &Path, name: &str, text: impl ToString) -> Result {
     let path = dir.join(name);
     fs::write(&path, text.to_string())
         .map_err(|error| format!("{}: {error}", path.display()).into())
 }
 
 /// The directory of a new v1 cgroup below that of this process, whose limits therefore still apply.
-fn below_own(controller: &str, name: &str) -> Result<PathBuf> {
+pub(crate) fn below_own(controller: &str, name: &str) -> Result<PathBuf> {
     let cgroups = fs::read_to_string("/proc/self/cgroup")?;
-    let label = format!(":{controller}:/");
-    let own = cgroups.lines().find_map(|line| line.split_once(&label));
-    let (_, own) = own.ok_or(format!("no cgroup controller {controller}"))?;
-    Ok(Path::new(ROOT).join(controller).join(own).join(name))
+    for line in cgroups.lines() {
+        // Controllers can share a line, as in `1:cpu,cpuacct:/`.
+        if let Some((label, own)) = line.split_once(":/")
+            && label.split([':', ',']).any(|word| word == controller)
+        {
+            return Ok(Path::new(ROOT).join(controller).join(own).join(name));
+        }
+    }
+    Err(format!("no cgroup controller {controller}").into())
+}
+
+pub(crate) fn has_v2() -> bool {
+    Path::new(ROOT).join("cgroup.controllers").exists()
+}
+
+pub(crate) fn new_name() -> String {
+    static CREATED: AtomicU32 = AtomicU32::new(0);
+    let number = CREATED.fetch_add(1, Ordering::Relaxed);
+    format!("firn-workloads-{}-{number}", std::process::id())
+}
+
+pub(crate) fn create_dir(dir: &Path) -> Result {
+    fs::create_dir_all(dir).map_err(|error| {
+        format!("cannot create {}, which needs root: {error}", dir.display()).into()
+    })
+}
+
+pub(crate) fn remove_dir(dir: &Path) {
+    if dir.exists()
+        && let Err(error) = fs::remove_dir(dir)
+    {
+        eprintln!("workloads: cannot remove {}: {error}", dir.display());
+    }
 }
 
 /// The whole disk that holds `dir`.
@@ -58,11 +87,9 @@ fn disk_of(dir: &Path) -> Result<String> {
 impl Cgroup {
     /// Creates a cgroup with this memory limit and no swap, for a server whose data is in `dir`.
     pub(crate) fn create(limit_bytes: u64, dir: &Path) -> Result<Self> {
-        static CREATED: AtomicU32 = AtomicU32::new(0);
-        let number = CREATED.fetch_add(1, Ordering::Relaxed);
-        let name = format!("firn-workloads-{}-{number}", std::process::id());
+        let name = new_name();
         let disk = disk_of(dir)?;
-        let cgroup = if Path::new(ROOT).join("cgroup.controllers").exists() {
+        let cgroup = if has_v2() {
             // In v2, a cgroup with processes cannot give controllers to its children. Only the root can.
             let dir = Path::new(ROOT).join(name);
             Self {
@@ -78,9 +105,7 @@ impl Cgroup {
             }
         };
         for dir in [&cgroup.memory, &cgroup.io] {
-            fs::create_dir_all(dir).map_err(|error| {
-                format!("cannot create {}, which needs root: {error}", dir.display())
-            })?;
+            create_dir(dir)?;
         }
         let (limit, swap, swap_bytes) = if cgroup.is_v2() {
             ("memory.max", "memory.swap.max", 0)
@@ -145,11 +170,7 @@ fn counter(text: &str, disk: &str, label: &str) -> u64 {
 impl Drop for Cgroup {
     fn drop(&mut self) {
         for dir in [&self.memory, &self.io] {
-            if dir.exists()
-                && let Err(error) = fs::remove_dir(dir)
-            {
-                eprintln!("workloads: cannot remove {}: {error}", dir.display());
-            }
+            remove_dir(dir);
         }
     }
 }

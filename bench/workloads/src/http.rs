@@ -9,6 +9,15 @@ use crate::{ErrorReply, Result};
 /// A request's method, target and body.
 pub(crate) type Request = (&'static str, String, String);
 
+/// The text of a request. Each of the further `headers` ends its line.
+pub(crate) fn encode(request: &Request, headers: &str) -> String {
+    let (method, target, body) = request;
+    let length = body.len();
+    format!(
+        "{method} {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
+    )
+}
+
 pub(crate) struct Connection(BufReader<TcpStream>);
 
 impl Connection {
@@ -31,11 +40,8 @@ impl Connection {
 
     /// Like [`Connection::send`], with more headers, each of which ends its line.
     pub(crate) fn send_with(&mut self, request: &Request, headers: &str) -> Result<Vec<u8>> {
-        let (method, target, body) = request;
-        let length = body.len();
-        let request = format!(
-            "{method} {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
-        );
+        let (method, target, _) = request;
+        let request = encode(request, headers);
         self.0.get_mut().write_all(request.as_bytes())?;
         let mut status = String::new();
         let mut line = String::new();

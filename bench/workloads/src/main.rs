@@ -14,6 +14,7 @@ mod bench;
 mod cgroup;
 mod churn;
 mod client;
+mod cpu_quota;
 mod growth;
 mod grpc;
 mod http;
@@ -31,6 +32,7 @@ Usage: cargo xtask workloads growth FIRN [NAME...]
        cargo xtask workloads soak FIRN [MINUTES]
        cargo xtask workloads churn FIRN server|cluster [MINUTES]
        cargo xtask workloads balance FIRN [MIB [SECONDS]]
+       cargo xtask workloads overload FIRN [SET-UP|REQUEST|LOAD...] [--cpu PERCENT] [--seconds N]
 
 FIRN is the binary to measure, usually target/dist/firn.
 
@@ -45,6 +47,14 @@ FIRN is the binary to measure, usually target/dist/firn.
   balance Grow a store with MIB (default 1024) of data from one shard to three, under load. Fails
           if a request fails, if the sizes end more than 20 % apart, or if a range moves within
           SECONDS (default 600) after the balancer has come to rest
+  overload
+          Print cells of the benchmark's part `overload`, as rates per second, and store nothing.
+          Fails if a cell is void. Needs root. Of a kind that is not named, all are measured:
+            SET-UP     direct, timeout, tls, follower, shard, haproxy
+            REQUEST    range-1k, range-10k, get, put
+            LOAD       pause, or a multiple of the capacity such as 3x or 1.5x
+            --cpu      The servers' share of their CPU, from 10 to 100 (default: by the request)
+            --seconds  For how long the requests of a steady load count (default 3)
 ";
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -78,6 +88,9 @@ fn main() -> ExitCode {
     let passed = match args[..] {
         ["growth", firn, ref names @ ..] => growth::run(Path::new(firn), names),
         ["bench", ref rest @ ..] => bench::run(rest),
+        ["overload", firn, ref rest @ ..] if !args.contains(&"--help") => {
+            bench::run_overload(firn.as_ref(), rest)
+        }
         ["soak", firn, ref rest @ ..] => {
             minutes(rest, 60).and_then(|minutes| soak::run(firn.as_ref(), minutes))
         }

@@ -66,13 +66,13 @@ impl Pace {
 
 /// The times of a successful request, from the start of its turn.
 pub(super) struct Timing {
-    pub(super) due: Duration,
+    due: Duration,
     sent: Duration,
     pub(super) answered: Duration,
 }
 
 impl Timing {
-    pub(super) fn latency(&self) -> Duration {
+    fn latency(&self) -> Duration {
         self.answered - self.due
     }
 

@@ -27,6 +27,8 @@ use parts::{Need, Part};
 use results::Results;
 use systems::ETCD;
 
+pub(crate) use parts::overload::run_selection as run_overload;
+
 const SPACE_GB: u64 = 15;
 /// In overload, each waiting request has its own connection.
 const OPEN_FILES: u64 = 16_384;
@@ -97,6 +99,7 @@ fn prepare(part: &Part) -> Result<BTreeMap<String, String>> {
             }
             Need::Cgroup => drop(Cgroup::create(1 << 30, &std::env::temp_dir())?),
             Need::OpenFiles => machine::check_open_files(OPEN_FILES)?,
+            Need::OverloadTools => parts::overload::check_tools()?,
             Need::Engines => parts::embedded::build()?,
         }
     }
@@ -124,7 +127,7 @@ fn measure(
     print!("{}", report::tables::changes(&results));
     results.remove_previous();
     results.save(root, part.name)?;
-    println!("{}", report::tables::comparison(&results, &[]));
+    println!("{}", report::table(part, &results, &[]));
     println!(
         "== {}: {} s, {}",
         part.name,

@@ -1,7 +1,7 @@
 //! The results of one part, in `bench/results/PART.jsonl`.
 //!
-//! The first line describes the run. Each further line is a figure, with its value in each round, in seconds, bytes or
-//! operations per second.
+//! The first line describes the run. Each further line is a figure, with its value in each round, in seconds, bytes,
+//! percent or operations per second.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,9 @@ const BUSY_PERCENT: u64 = 10;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Unit {
-    /// The only unit of which more is better.
+    /// More is better only of this unit and the next.
     PerSecond,
+    Percent,
     Seconds,
     Bytes,
     Count,
@@ -34,7 +35,11 @@ pub(super) struct Metric {
 
 pub(super) const RATE: Metric = Metric::new("rate", Unit::PerSecond);
 pub(super) const LOWEST_RATE: Metric = Metric::new("worst five seconds", Unit::PerSecond);
-pub(super) const TIMELY_RATE: Metric = Metric::new("timely replies", Unit::PerSecond);
+pub(super) const CAPACITY: Metric = Metric::new("capacity", Unit::PerSecond);
+pub(super) const OFFERED_RATE: Metric = Metric::new("offered", Unit::PerSecond);
+/// In percent of the capacity.
+pub(super) const TIMELY_SHARE: Metric = Metric::new("timely replies", Unit::Percent);
+pub(super) const RECOVERY: Metric = Metric::new("recovery", Unit::Seconds);
 /// Has a value for each second instead of each round.
 pub(super) const TIMELINE: Metric = Metric::new("rate in each second", Unit::PerSecond);
 /// How long after its time a scheduled request left the generator.
@@ -57,7 +62,10 @@ impl Metric {
         let all = [
             RATE,
             LOWEST_RATE,
-            TIMELY_RATE,
+            CAPACITY,
+            OFFERED_RATE,
+            TIMELY_SHARE,
+            RECOVERY,
             TIMELINE,
             SEND_DELAY,
             P50,
@@ -150,8 +158,10 @@ impl Results {
     pub(super) fn remove_previous(&mut self) {
         self.figures
             .retain(|figure| !figure.system.starts_with(PREVIOUS));
-        if let Some(Value::Object(errors)) = self.run.get_mut("error_replies") {
-            errors.retain(|system, _| !system.starts_with(PREVIOUS));
+        for name in ["error_replies", "void"] {
+            if let Some(Value::Object(systems)) = self.run.get_mut(name) {
+                systems.retain(|system, _| !system.starts_with(PREVIOUS));
+            }
         }
     }
 

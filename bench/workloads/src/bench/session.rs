@@ -59,7 +59,7 @@ fn pair(tag: u8, first: &str, second: &str) -> Vec<u8> {
 }
 
 /// The JSON of a batch that puts these keys and values.
-fn batch_body(pairs: impl IntoIterator<Item = (String, String)>) -> String {
+pub(super) fn batch_body(pairs: impl IntoIterator<Item = (String, String)>) -> String {
     let put = |(key, value)| format!(r#"{{"op":"put","key":"{key}","value":"{value}"}}"#);
     let ops = Vec::from_iter(pairs.into_iter().map(put));
     format!(r#"{{"ops":[{}]}}"#, ops.join(","))

@@ -120,7 +120,7 @@ pub(super) struct System {
     pub(super) nodes: Vec<Server>,
 }
 
-fn free_addresses(count: usize) -> Result<Vec<std::net::SocketAddr>> {
+pub(super) fn free_addresses(count: usize) -> Result<Vec<std::net::SocketAddr>> {
     let listeners = Vec::from_iter((0..count).map(|_| TcpListener::bind("127.0.0.1:0")));
     listeners
         .into_iter()

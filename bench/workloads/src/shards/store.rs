@@ -67,7 +67,7 @@ impl Cluster {
     }
 }
 
-fn status_of(node: &Server) -> Result<Value> {
+pub(crate) fn status_of(node: &Server) -> Result<Value> {
     let request = ("GET", "/v1/cluster".to_owned(), String::new());
     let reply = Connection::open(&node.http)?.send(&request)?;
     Ok(serde_json::from_slice(&reply)?)

@@ -7,7 +7,7 @@ pub(super) mod embedded;
 mod limited;
 mod load;
 mod outgrow;
-mod overload;
+pub(super) mod overload;
 mod redis;
 mod restart;
 mod search;
@@ -19,12 +19,13 @@ use super::options::Options;
 use super::results::Results;
 use super::systems::{ETCD, KVROCKS, REDIS, Rival, SQLITE, VALKEY};
 use crate::Result;
-use Need::{Cgroup, Engines, OpenFiles, Program};
+use Need::{Cgroup, Engines, OpenFiles, OverloadTools, Program};
 
 pub(super) enum Need {
     Program(Rival),
     Cgroup,
     OpenFiles,
+    OverloadTools,
     Engines,
 }
 
@@ -58,7 +59,7 @@ pub(super) static PARTS: [Part; 13] = [
     Part {
         name: "overload",
         heading: "Overload",
-        needs: &[Program(ETCD), OpenFiles],
+        needs: &[OpenFiles, OverloadTools],
         run: overload::run,
     },
     Part {

@@ -5,13 +5,15 @@
 
 mod axis;
 pub(super) mod numbers;
+mod overload;
 mod plot;
 pub(super) mod tables;
 
 use std::path::Path;
 
-use super::parts::PARTS;
-use super::results::{self, CPU, Metric, P50, P99, Results, TIMELY_RATE, read_file, write_file};
+use super::parts::overload::matrix::Request;
+use super::parts::{PARTS, Part};
+use super::results::{self, CPU, Metric, P50, P99, Results, read_file, write_file};
 use crate::Result;
 use axis::Scale;
 use plot::{Panels, Plot};
@@ -29,10 +31,10 @@ const PLOTS: [Plot; 3] = [
     },
     Plot {
         part: "overload",
-        title: "Ranges of 1,000 keys that are answered within 0.5 s",
-        x_label: "Offered load, in percent of each system's own capacity",
+        title: "Ranges that are answered within 1 s, as a share of the capacity",
+        x_label: "Offered load, as a multiple of each set-up's own capacity",
         scale: Scale::Linear,
-        panels: Panels::Metrics(&[TIMELY_RATE]),
+        panels: Panels::Shares(&[Request::ShortRange.name(), Request::LongRange.name()]),
     },
     Plot {
         part: "outgrow",
@@ -69,6 +71,13 @@ fn fill_readme(mut readme: String, demos: &Results) -> Result<String> {
     Ok(readme)
 }
 
+pub(super) fn table(part: &Part, results: &Results, plotted: &[Metric]) -> String {
+    if part.name == "overload" {
+        return overload::table(results);
+    }
+    tables::comparison(results, plotted)
+}
+
 /// The path and the text of each document.
 fn documents(root: &Path) -> Result<Vec<(String, String)>> {
     let mut documents = Vec::new();
@@ -100,7 +109,7 @@ fn documents(root: &Path) -> Result<Vec<(String, String)>> {
                 documents.push((README.to_owned(), readme));
             }
         } else {
-            let table = tables::comparison(&results, plotted);
+            let table = table(part, &results, plotted);
             fill_block(&mut page, part.name, &(image + &table))?;
         }
         all.push((part, results));

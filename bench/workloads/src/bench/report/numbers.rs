@@ -29,6 +29,7 @@ pub(super) fn quantity(value: f64, unit: Unit) -> String {
         Unit::PerSecond => abbreviated(value) + "/s",
         Unit::Seconds => scaled(value * 1e6, &[" \u{b5}s", " ms", " s"]),
         Unit::Bytes => scaled(value, &[" B", " kB", " MB", " GB"]),
+        Unit::Percent => format!("{value:.0} %"),
         Unit::Count => rounded(value),
     }
 }

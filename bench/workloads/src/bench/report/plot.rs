@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::axis::{Axis, Scale};
 use super::numbers::quantity;
 use crate::Result;
-use crate::bench::results::{Figure, Metric, Results, TIMELINE, Unit, distinct};
+use crate::bench::results::{Figure, Metric, OWN, Results, TIMELINE, TIMELY_SHARE, Unit, distinct};
 
 const WIDTH: f64 = 860.0;
 const HEIGHT: f64 = 380.0;
@@ -14,6 +14,9 @@ const BOTTOM: f64 = 320.0;
 const LEFT_MARGIN: f64 = 66.0;
 const RIGHT_MARGIN: f64 = 24.0;
 const TITLE_LINE: f64 = 28.0;
+/// A legend with more entries gets a line of its own.
+const MAX_ENTRIES_BESIDE_TITLE: usize = 2;
+const LEGEND_LINE: f64 = 50.0;
 const LEGEND_ENTRY_WIDTH: f64 = 104.0;
 /// A line with more points is thin and solid, and has no dots.
 const MAX_DOTS: usize = 20;
@@ -21,6 +24,8 @@ const MAX_DOTS: usize = 20;
 pub(super) enum Panels {
     /// One for each of these metrics, against the number with which each workload begins.
     Metrics(&'static [Metric]),
+    /// One for the timely replies to each of these requests, against the load.
+    Shares(&'static [&'static str]),
     /// One for each workload, against the time.
     Timelines,
 }
@@ -41,8 +46,22 @@ struct Panel<'a> {
 
 impl<'a> Panel<'a> {
     fn of_metric(results: &'a Results, metric: Metric) -> Self {
+        let figures = results.figures.iter().filter(|it| it.metric == metric);
+        Self::of_figures(metric.name, metric.unit, figures)
+    }
+
+    fn of_shares(results: &'a Results, request: &'a str) -> Self {
+        let shares = results
+            .figures
+            .iter()
+            .filter(|it| it.metric == TIMELY_SHARE);
+        let figures = shares.filter(|it| it.workload.ends_with(request));
+        Self::of_figures(request, TIMELY_SHARE.unit, figures)
+    }
+
+    fn of_figures(title: &'a str, unit: Unit, figures: impl Iterator<Item = &'a Figure>) -> Self {
         let mut points = Vec::new();
-        for figure in results.figures.iter().filter(|it| it.metric == metric) {
+        for figure in figures {
             points.push(Point {
                 system: &figure.system,
                 x: x_of(figure),
@@ -51,8 +70,8 @@ impl<'a> Panel<'a> {
             });
         }
         Self {
-            title: metric.name,
-            unit: metric.unit,
+            title,
+            unit,
             points,
         }
     }
@@ -86,10 +105,14 @@ pub(super) struct Plot {
     pub(super) panels: Panels,
 }
 
-/// A plot has one rival. Its line differs in lightness and dashes too, for readers who cannot tell the colours apart.
+/// A plot has one rival, or several set-ups. Lines differ in their dashes too, for colour-blind readers.
 fn style(system: &str) -> (&'static str, &'static str) {
     match system {
-        "FirnDB" => ("#0060b0", "none"),
+        "FirnDB" | "FirnDB direct" => ("#0060b0", "none"),
+        "FirnDB timeout" => ("#56b4e9", "14 3"),
+        "FirnDB tls" => ("#009e73", "2 3"),
+        "FirnDB follower" => ("#cc79a7", "8 3 2 3"),
+        "FirnDB shard" => ("#404040", "4 4"),
         _ => ("#e08000", "8 4"),
     }
 }
@@ -134,6 +157,22 @@ impl Canvas {
                 self.0,
                 "<circle cx='{x:.1}' cy='{y:.1}' r='3' fill='{colour}'/>"
             )?;
+        }
+        Ok(())
+    }
+
+    fn legend(&mut self, systems: &[&str]) -> Result {
+        let line = if systems.len() > MAX_ENTRIES_BESIDE_TITLE {
+            LEGEND_LINE
+        } else {
+            TITLE_LINE
+        };
+        let mut left = WIDTH;
+        for system in systems.iter().rev() {
+            left -= LEGEND_ENTRY_WIDTH;
+            self.series(system, &[left, left + 32.0].map(|x| [x, line - 4.0]))?;
+            let label = system.strip_prefix(&format!("{OWN} ")).unwrap_or(system);
+            self.text(left + 40.0, line, "", label)?;
         }
         Ok(())
     }
@@ -193,6 +232,11 @@ impl Plot {
                     .iter()
                     .map(|metric| Panel::of_metric(results, *metric)),
             ),
+            Panels::Shares(requests) => Vec::from_iter(
+                requests
+                    .iter()
+                    .map(|request| Panel::of_shares(results, request)),
+            ),
             Panels::Timelines => {
                 let workloads = distinct(results.figures.iter().map(|figure| &figure.workload));
                 Vec::from_iter(
@@ -222,12 +266,7 @@ impl Plot {
             "font-size='15' font-weight='bold'",
             &title,
         )?;
-        let mut left = WIDTH;
-        for system in results.systems().into_iter().rev() {
-            left -= LEGEND_ENTRY_WIDTH;
-            canvas.series(system, &[left, left + 32.0].map(|x| [x, TITLE_LINE - 4.0]))?;
-            canvas.text(left + 40.0, TITLE_LINE, "", system)?;
-        }
+        canvas.legend(&results.systems())?;
         let panels = self.panels(results);
         let width = WIDTH / panels.len() as f64;
         for (at, panel) in panels.iter().enumerate() {

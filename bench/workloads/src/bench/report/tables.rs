@@ -15,18 +15,18 @@ const LEAST_COUNT: f64 = 0.1;
 /// A system that answered nothing is compared as if it had this rate.
 const LEAST_RATE: f64 = 1.0;
 
-fn row(cells: &[&str]) -> String {
+pub(super) fn row(cells: &[&str]) -> String {
     format!("| {} |\n", cells.join(" | "))
 }
 
-fn head(cells: &[&str]) -> String {
+pub(super) fn head(cells: &[&str]) -> String {
     row(cells) + &"|---".repeat(cells.len()) + "|\n"
 }
 
 /// How many times better FirnDB's value is than a rival's.
 fn lead(unit: Unit, own: f64, rival: f64) -> f64 {
     match unit {
-        Unit::PerSecond => own.max(LEAST_RATE) / rival.max(LEAST_RATE),
+        Unit::PerSecond | Unit::Percent => own.max(LEAST_RATE) / rival.max(LEAST_RATE),
         Unit::Count => rival.max(LEAST_COUNT) / own.max(LEAST_COUNT),
         Unit::Seconds | Unit::Bytes => rival / own,
     }
