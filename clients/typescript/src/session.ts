@@ -74,9 +74,12 @@ export class Session {
   }
 
   /** Sends a request once. */
-  send(address: number, message: Message, timer: Timer, attempt?: number): Exchange {
+  send(address: number, message: Message, timer: Timer, attempt?: number, timeLeftMs?: number): Exchange {
     const headers = Object.assign({}, this.#headers, message.headers);
     if (attempt) headers['kv-call'] = `${this.id}-${attempt}`;
+    if (timeLeftMs !== undefined) {
+      headers['kv-timeout'] = String(Math.floor(Math.min(Math.max(0, timeLeftMs), Number.MAX_SAFE_INTEGER)));
+    }
     // Spreading the message would be much slower.
     const { method, target, body, isAlone } = message;
     return new Exchange(this.wires[address], { method, target, body, headers, isAlone }, timer);

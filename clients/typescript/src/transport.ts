@@ -172,7 +172,7 @@ class Call {
     this.sentAt = performance.now();
     session.lastAttempt++;
     const silence = new Silence(session.probers[attempts.address], session.lastAttempt, attempts, isRepeatable);
-    const exchange = session.send(attempts.address, request, silence, session.lastAttempt);
+    const exchange = session.send(attempts.address, request, silence, session.lastAttempt, attempts.timeLeftMs());
     const ignoreAbort = signal && onAbort(signal, () => exchange.close());
     try {
       await exchange.finish();

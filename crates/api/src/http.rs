@@ -36,6 +36,8 @@ pub const KV_CURSOR: &str = "kv-cursor";
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Request header: `CLIENT-NUMBER`, under which a probe finds the request while it runs.
 pub const KV_CALL: &str = "kv-call";
+/// Request header: how many milliseconds the client will wait for the reply.
+pub const KV_TIMEOUT: &str = "kv-timeout";
 /// Request header of `/livez`: the `CLIENT` whose running requests the reply should list.
 pub const KV_PROBE: &str = "kv-probe";
 /// Reply header of such a probe: the numbers of those requests, with commas between them.

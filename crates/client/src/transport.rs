@@ -155,6 +155,8 @@ pub(crate) struct ApiResponse {
 struct AttemptPlan {
     /// The index of the given address.
     address: usize,
+    /// How long the call will wait for a response. A busy server refuses what it cannot answer in that time.
+    time_left: Duration,
     /// How long nothing may be heard of the attempt.
     silence_limit: Duration,
     /// Whether an earlier attempt of the call was given up for that.

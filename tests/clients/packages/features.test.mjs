@@ -398,6 +398,7 @@ test('a write says how long it may be held', async (context) => {
   const sent = () => send.mock.calls.map((call) => call.arguments[1]).findLast(({ body }) => body).headers;
   await new Client(SERVER, { timeoutMs: 9500, fetch: send }).transact((tx) => tx.delete('a'));
   assert.deepEqual([sent()['kv-max-wait'], 'kv-transaction' in sent()], ['4750', true]);
+  assert.match(sent()['kv-timeout'], /^\d{1,4}$/);
   const lock = await new Client(SERVER, { fetch: send }).lock('lock', { ttlMs });
   assert.equal(sent()['kv-max-wait'], undefined);
   await lock.release();

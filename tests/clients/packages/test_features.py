@@ -428,6 +428,12 @@ class Transactions(Case):
         self.assertEqual(headers_of(lambda: self.db.delete("a")), (None, False))
         self.assertEqual(headers_of(self.db.lock("lock", ttl=600).release), ("0", False))
 
+    def test_a_request_says_how_long_it_waits(self):
+        hurried = self.enterContext(Client(SERVER, timeout=9.5))
+        with patch.object(Connection, "request", autospec=True, side_effect=Connection.request) as request:
+            hurried.get("a")
+        self.assertIn(int(request.call_args_list[0].args[2]["KV-Timeout"]), range(1, 9501))
+
     def test_a_conflict_names_its_key(self):
         def write(tx):
             tx.put("c", tx.get("c").value + tx.get("b").value)

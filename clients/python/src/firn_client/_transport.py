@@ -42,6 +42,8 @@ _HINT_TIMEOUT = 1.0
 _REPEAT_LIMIT = 120.0
 # How long writes go without a key after the store has refused one. It may be upgraded meanwhile.
 _KEYLESS_PERIOD = 10.0
+# `KV-Timeout` needs a whole number, also for a timeout of infinity.
+_MAX_STATED_TIMEOUT_MS = 2**32 - 1
 # How long the store may hold a write in favour of an older transaction, unless `KV-Max-Wait` allows less.
 _SERVER_MAX_WAIT = 5.0
 
@@ -174,9 +176,11 @@ class _Call:
             connection = await pool.connect(max(timeout, _SHORTEST_CONNECT_TIMEOUT))
         number = next(session.attempt_numbers)
         headers = self._transport.headers | {"KV-Call": f"{session.id}-{number}"}
+        time_left = attempts.time_left()
+        headers["KV-Timeout"] = str(int(min(max(0, time_left * 1000), _MAX_STATED_TIMEOUT_MS)))
         limit = attempts.silence_limit if is_repeatable else math.inf
         prober = session.probers[attempts.address]
-        silence = Silence(prober, number, limit, attempts.time_left(), is_trusting=attempts.has_abandoned)
+        silence = Silence(prober, number, limit, time_left, is_trusting=attempts.has_abandoned)
         try:
             response = await connection.request(request, headers, silence)
             self._transport.route.has_had_reply = True

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_api::http::KV_CALL;
+use firn_api::http::{KV_CALL, KV_TIMEOUT};
 use firn_api::shard_map::{KV_MISROUTED, KV_ROUTE, KV_STORE, ShardMap};
 use http::header::AUTHORIZATION;
 use http::{Method, Response, request};
@@ -127,9 +127,17 @@ impl Transport {
     }
 
     /// Begins a request with the credentials and the name of a new attempt. Also returns the attempt's number.
-    fn begin_request(&self, base: &str, call: &ApiRequest) -> (u64, request::Builder) {
+    fn begin_request(
+        &self,
+        base: &str,
+        call: &ApiRequest,
+        time_left: Duration,
+    ) -> (u64, request::Builder) {
         let (number, name) = self.shared.prober.name_attempt();
-        let mut request = request_to(base, &call.target).header(KV_CALL, name);
+        let timeout_ms = u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX);
+        let mut request = request_to(base, &call.target)
+            .header(KV_CALL, name)
+            .header(KV_TIMEOUT, timeout_ms);
         if let Some(authorization) = &self.shared.authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
@@ -138,7 +146,7 @@ impl Transport {
 
     async fn send_to_given(&self, call: &ApiRequest, plan: AttemptPlan) -> Attempt<Response<Body>> {
         let base = self.shared.addresses.base(plan.address);
-        let (number, request) = self.begin_request(base, call);
+        let (number, request) = self.begin_request(base, call, plan.time_left);
         // With nothing to go on to, only the deadline limits the time.
         let is_only_chance = self.address_count() == 1 && self.settings.retries == Some(0);
         let connect_limit = if is_only_chance {
@@ -191,7 +199,7 @@ impl Transport {
         };
         let pool = &self.shared.pool;
         let base = direct.base_of(node);
-        let (number, request) = self.begin_request(&base, call);
+        let (number, request) = self.begin_request(&base, call, plan.time_left);
         let mut attempt = Box::pin(async {
             let reply = direct.send(pool, node, request, call).await?;
             if reply.headers().contains_key(KV_MISROUTED) {
@@ -272,12 +280,13 @@ impl Transport {
                 let reply = match &source {
                     None => {
                         let base = self.shared.addresses.base(self.current_address());
-                        let (_, request) = self.begin_request(base, &call);
+                        let (_, request) = self.begin_request(base, &call, NODE_TIMEOUT);
                         self.send_to_address(base, request, &call, NODE_TIMEOUT)
                             .await?
                     }
                     Some(node) => {
-                        let (_, request) = self.begin_request(&direct.base_of(node), &call);
+                        let (_, request) =
+                            self.begin_request(&direct.base_of(node), &call, NODE_TIMEOUT);
                         check(direct.send(&self.shared.pool, node, request, &call).await?).await?
                     }
                 };

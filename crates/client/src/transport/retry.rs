@@ -277,6 +277,7 @@ impl<'a> Attempts<'a> {
         let may_be_repeated = !is_last && self.is_repeatable_after(self.silence_limit);
         Ok(AttemptPlan {
             address: self.address,
+            time_left: self.time_left(),
             silence_limit: self.silence_limit,
             follows_silence: self.has_met_silence,
             may_be_repeated,
@@ -506,6 +507,7 @@ impl Transport {
     ) -> std::result::Result<http::Response<Body>, AttemptError> {
         let plan = AttemptPlan {
             address,
+            time_left: self.settings.deadline,
             silence_limit: self.settings.silence_limit(),
             follows_silence,
             may_be_repeated: true,
