@@ -5,6 +5,7 @@
 //! Finds the sockets whose other end has closed, without reading from them.
 
 use std::os::fd::RawFd;
+use std::time::Duration;
 
 /// Linux reports the end of a peer's input on request, even behind unread data. Other systems report it as a hangup.
 #[cfg(target_os = "linux")]
@@ -35,4 +36,58 @@ pub fn have_peers_closed(sockets: &[RawFd]) -> Vec<bool> {
     }
     let is_closed = |it: &libc::pollfd| it.revents & CLOSED_EVENTS != 0;
     polled.iter().map(is_closed).collect()
+}
+
+/// When the peer of a TCP socket was last heard. The times are exact to a tick of the kernel, at most 10 ms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LastHeard {
+    /// The time since its last data arrived, or since it connected.
+    pub since_data: Duration,
+    /// The time since data was last sent to it, or since it connected.
+    pub since_sent: Duration,
+    /// The time since it closed the connection or its sending half, if it has. It is too short if the peer has
+    /// acknowledged data since then, and zero after a reset.
+    pub since_close: Option<Duration>,
+}
+
+/// Asks the kernel when a socket's peer was last heard. Does not block. `None` if the system cannot tell.
+#[cfg(target_os = "linux")]
+pub fn last_heard(socket: RawFd) -> Option<LastHeard> {
+    const TCP_CLOSE: u8 = 7;
+    const TCP_CLOSE_WAIT: u8 = 8;
+    // SAFETY: the structure consists of integers, for which zero is valid.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
+    let target = (&raw mut info).cast();
+    // SAFETY: the pointer and the length are those of a live value. The call only reads the state of the descriptor.
+    let status = unsafe {
+        libc::getsockopt(
+            socket,
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            target,
+            &raw mut len,
+        )
+    };
+    if status != 0 {
+        return None;
+    }
+    let since_close = match info.tcpi_state {
+        // The packet that closes a connection is an acknowledgement too.
+        TCP_CLOSE_WAIT => Some(Duration::from_millis(info.tcpi_last_ack_recv.into())),
+        TCP_CLOSE => Some(Duration::ZERO),
+        _ => None,
+    };
+    Some(LastHeard {
+        since_data: Duration::from_millis(info.tcpi_last_data_recv.into()),
+        since_sent: Duration::from_millis(info.tcpi_last_data_sent.into()),
+        since_close,
+    })
+}
+
+/// Asks the kernel when a socket's peer was last heard. Does not block. `None` if the system cannot tell.
+#[cfg(not(target_os = "linux"))]
+pub fn last_heard(_socket: RawFd) -> Option<LastHeard> {
+    None
 }

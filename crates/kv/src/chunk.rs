@@ -13,6 +13,7 @@ use firn_io::codec::{put_bytes, put_varint_u64};
 use firn_replica::wire::Reader;
 use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
+use firn_store::line::Class;
 use firn_store::pool::{ENTRY_NANOS, nanos_of_bytes};
 use firn_store::range::EntryRef;
 
@@ -163,6 +164,11 @@ impl Demand {
             at_least: self.at_least.min(1),
             ..self
         }
+    }
+
+    /// The class of a read with this demand.
+    pub fn class(&self) -> Class {
+        Class::sized("entries", self.entries.min(self.bytes))
     }
 
     /// Whether no more entries are needed.

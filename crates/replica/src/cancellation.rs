@@ -12,12 +12,17 @@
 //! 3. **A slow leader is no reason to cancel.** A client that has closed only its sending half looks like one that has
 //!    left, and expects its replies.
 //!
-//! The flag belongs to the task of a connection. A task that it spawns has none, unless it is given one.
+//! The flag belongs to the task of a connection. A task that it spawns has none, unless it is given one. It also
+//! carries what waiting lines need to know about a request: its deadline and its [`Connection`].
 
+use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use firn_io::hangup::have_peers_closed;
+use parking_lot::Mutex;
 use tokio::task::futures::TaskLocalFuture;
+use tokio::time::Instant;
 
 use crate::tasks;
 
@@ -27,7 +32,23 @@ tokio::task_local! {
 
 /// Whether the requests of a client may still start. The default is never cancelled.
 #[derive(Clone, Default)]
-pub struct Cancellation(Option<Arc<State>>);
+pub struct Cancellation {
+    state: Option<Arc<State>>,
+    deadline: Option<Instant>,
+}
+
+/// What the requests of one connection share.
+#[derive(Debug)]
+pub struct Connection {
+    /// Its socket, unless the client is on another node or simulated.
+    pub socket: Option<RawFd>,
+    /// Identifies the user who has last logged in. It is 0 without access control.
+    pub user: u64,
+    /// Its next request stands in line as if it had arrived at this time.
+    pub position: Instant,
+    /// Its requests that are in a line, or are being served by one.
+    pub requests: u32,
+}
 
 struct State {
     is_cancelled: AtomicBool,
@@ -36,7 +57,7 @@ struct State {
 
 enum Source {
     /// Tells whether the client has left.
-    Client(Box<dyn Fn() -> bool + Send + Sync>),
+    Client(Box<dyn Fn() -> bool + Send + Sync>, Mutex<Connection>),
     /// The clients that share a write.
     Any(Vec<Cancellation>),
 }
@@ -52,7 +73,43 @@ impl std::fmt::Debug for Cancellation {
 impl Cancellation {
     /// The flag of a new client. `has_left` must not block, and is not called after [`Cancellation::cancel`].
     pub fn of_client(has_left: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self::new(Source::Client(Box::new(has_left)))
+        Self::of_connection(None, Box::new(has_left))
+    }
+
+    /// The flag of the client at the other end of a socket.
+    pub fn of_socket(socket: RawFd) -> Self {
+        let has_left = move || have_peers_closed(&[socket]) == [true];
+        Self::of_connection(Some(socket), Box::new(has_left))
+    }
+
+    fn of_connection(socket: Option<RawFd>, has_left: Box<dyn Fn() -> bool + Send + Sync>) -> Self {
+        let connection = Connection {
+            socket,
+            user: 0,
+            position: Instant::now(),
+            requests: 0,
+        };
+        Self::new(Source::Client(has_left, Mutex::new(connection)))
+    }
+
+    /// The same flag, for a request whose client has said how long it waits. That time does not set the flag.
+    #[inline]
+    pub fn with_deadline(self, deadline: Option<Instant>) -> Self {
+        Self { deadline, ..self }
+    }
+
+    /// When the client stops waiting, if it has said so.
+    #[inline]
+    pub fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
+    /// The client's connection. For a write of several clients, it is that of the first.
+    pub fn connection(&self) -> Option<&Mutex<Connection>> {
+        match &self.state.as_ref()?.source {
+            Source::Client(_, connection) => Some(connection),
+            Source::Any(all) => all.first()?.connection(),
+        }
     }
 
     /// The flag of a write that several clients share. It is set if one of theirs is.
@@ -64,10 +121,14 @@ impl Cancellation {
     }
 
     fn new(source: Source) -> Self {
-        Self(Some(Arc::new(State {
+        let state = State {
             is_cancelled: AtomicBool::new(false),
             source,
-        })))
+        };
+        Self {
+            state: Some(Arc::new(state)),
+            deadline: None,
+        }
     }
 
     /// The flag of the running request.
@@ -83,15 +144,17 @@ impl Cancellation {
 
     /// Sets the flag for good.
     pub fn cancel(&self) {
-        if let Some(state) = &self.0 {
+        if let Some(state) = &self.state {
             state.is_cancelled.store(true, Ordering::Relaxed);
         }
     }
 
     /// Sets the flag if the client has left. This takes a system call.
     pub fn cancel_if_client_left(&self) {
-        match self.0.as_ref().map(|state| &state.source) {
-            Some(Source::Client(has_left)) if !self.is_cancelled() && has_left() => self.cancel(),
+        match self.state.as_ref().map(|state| &state.source) {
+            Some(Source::Client(has_left, _)) if !self.is_cancelled() && has_left() => {
+                self.cancel()
+            }
             Some(Source::Any(all)) => all.iter().for_each(Self::cancel_if_client_left),
             _ => {}
         }
@@ -100,8 +163,8 @@ impl Cancellation {
     /// Whether the client has left, or has closed its sending half. Sets no flag. This takes a system call.
     pub fn has_client_left(&self) -> bool {
         self.is_cancelled()
-            || match self.0.as_ref().map(|state| &state.source) {
-                Some(Source::Client(has_left)) => has_left(),
+            || match self.state.as_ref().map(|state| &state.source) {
+                Some(Source::Client(has_left, _)) => has_left(),
                 Some(Source::Any(all)) => all.iter().any(Self::has_client_left),
                 None => false,
             }
@@ -110,7 +173,7 @@ impl Cancellation {
     /// Whether the flag is set.
     #[inline]
     pub fn is_cancelled(&self) -> bool {
-        let Some(state) = &self.0 else {
+        let Some(state) = &self.state else {
             return false;
         };
         state.is_cancelled.load(Ordering::Relaxed)
@@ -141,9 +204,9 @@ pub fn shielded<F: Future>(work: F) -> TaskLocalFuture<Cancellation, F> {
 pub async fn run_detached<T: Send + 'static>(
     request: impl Future<Output = T> + Send + 'static,
 ) -> Option<T> {
-    let guard = CancelOnDrop(Cancellation::new(Source::Any(
-        vec![Cancellation::current()],
-    )));
+    let client = Cancellation::current();
+    let deadline = client.deadline;
+    let guard = CancelOnDrop(Cancellation::new(Source::Any(vec![client])).with_deadline(deadline));
     tasks::spawn(guard.0.clone().scope(request)).await.ok()
 }
 

@@ -22,9 +22,10 @@ use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 
-use firn_service::budget::{Allowance, Budget, TurnKind, UNCOUNTED_BUFFER_BYTES};
+use firn_service::budget::{Allowance, Budget, MAX_STALL, UNCOUNTED_BUFFER_BYTES};
 use firn_service::error::Error;
 use firn_service::input_buffer::{ClientStream, InputBuffer};
+use firn_service::line::{Class, Slot, Stop};
 use firn_service::pool::has_used_slice;
 use firn_service::redis::error::fault_of;
 use firn_service::redis::read_ahead;
@@ -63,22 +64,16 @@ const FREE_BYTES: usize = 256 << 10;
 /// A command that is larger than this is read only with an [`Allowance`].
 const MAX_SMALL_COMMAND_BYTES: usize = 16 << 10;
 
-/// Less input than this needs no turn.
-const MIN_TURN_BYTES: usize = 1 << 10;
-
 /// What a connection has for its current input, and other connections may be waiting for.
 #[derive(Default)]
 struct Grants {
     /// Held while the buffer has a large command, or a long pipeline on a node.
     allowance: Option<Allowance>,
-    /// Held while a connection that is not resident is busy.
-    turn: Option<OwnedSemaphorePermit>,
-    /// The monotonic time at which it got the turn.
-    turn_since: Duration,
+    /// The memory for long input, if the connection keeps no buffers.
+    memory: Option<Slot>,
+    /// The monotonic time at which it got that memory.
+    memory_since: Duration,
 }
-
-/// A client that neither sends nor reads for so long gives its grants back.
-const MAX_STALL: Duration = Duration::from_millis(500);
 
 /// Waits for the client. One that stalls must not keep others from their commands, so its `input_bytes` then count as
 /// a buffer. Fails if there is no room for them.
@@ -92,7 +87,7 @@ fn wait_for_client<T>(
     let mut stall = None;
     poll_fn(move |cx| {
         let polled = wait.as_mut().poll(cx);
-        if polled.is_pending() && (grants.allowance.is_some() || grants.turn.is_some()) {
+        if polled.is_pending() && (grants.allowance.is_some() || grants.memory.is_some()) {
             release_if_stalled(grants, budget, input_bytes, &mut stall, cx)?;
         }
         polled
@@ -162,8 +157,8 @@ struct Connection {
     read_size: usize,
     permit: Option<OwnedSemaphorePermit>,
     grants: Grants,
-    /// The right to keep small buffers, and to work without a turn.
-    resident: Option<OwnedSemaphorePermit>,
+    /// The right to keep small buffers, and so never to wait for their memory.
+    kept_buffers: Option<OwnedSemaphorePermit>,
     /// The right to keep buffers of up to [`MAX_IDLE_BUFFER`].
     large_buffers: Option<OwnedSemaphorePermit>,
     /// Whether the last read has filled the buffer, so that more input is probably waiting.
@@ -285,7 +280,7 @@ impl Connection {
         match wait {
             SessionWait::Lookup(lookup) => session.current.wait_result = Some(lookup.0.await),
             SessionWait::Pause(pause) => {
-                self.grants.turn = None;
+                self.grants.memory = None;
                 socket.write_before_waiting(session).await?;
                 socket.client.record_paused(true);
                 let waited = socket.wait(pause, session).await;
@@ -321,7 +316,7 @@ impl Connection {
         if has_consumed {
             self.buffer.drain(..self.parser.consumed());
             self.parser.discard_consumed();
-            self.grants.turn = None;
+            self.grants.memory = None;
         }
         if let Some(long_read) = self.long_read.take() {
             self.buffer.shrink_to_fit();
@@ -347,28 +342,31 @@ impl Connection {
         }
     }
 
-    /// Whether long input must wait for a turn.
+    /// Whether long input must wait for memory.
     #[inline]
-    fn lacks_turn(&mut self, budget: &Budget) -> bool {
-        if self.grants.turn.is_some() || self.parser.is_unauthenticated {
+    fn lacks_memory(&mut self, budget: &Budget) -> bool {
+        if self.grants.memory.is_some() || self.parser.is_unauthenticated {
             return false;
         }
-        // One that waits for a turn must not have what those with a turn wait for.
-        self.grants.allowance.is_none() && !self.try_resident(budget)
+        // One that waits for memory must not have an allowance, for which those with memory may wait.
+        self.grants.allowance.is_none() && !self.try_keep_buffers(budget)
     }
 
-    async fn wait_for_turn(&mut self, socket: &mut Socket, budget: &Budget) -> io::Result<()> {
-        let turn = budget.connections().turn(TurnKind::Write);
-        self.grants.turn = socket.wait_for_memory(&mut self.session, turn).await?;
-        self.grants.turn_since = self.session.start_clock();
+    async fn wait_for_memory(&mut self, socket: &mut Socket, budget: &Budget) -> io::Result<()> {
+        let slot = budget
+            .connections()
+            .requests
+            .take(Class::named("redis"), Stop::Never);
+        self.grants.memory = socket.wait_for_memory(&mut self.session, slot).await?.ok();
+        self.grants.memory_since = self.session.start_clock();
         Ok(())
     }
 
-    fn try_resident(&mut self, budget: &Budget) -> bool {
-        if self.resident.is_none() && !self.parser.is_unauthenticated {
-            self.resident = budget.connections().try_resident();
+    fn try_keep_buffers(&mut self, budget: &Budget) -> bool {
+        if self.kept_buffers.is_none() && !self.parser.is_unauthenticated {
+            self.kept_buffers = budget.connections().try_keep_buffers();
         }
-        self.resident.is_some()
+        self.kept_buffers.is_some()
     }
 
     /// Keeps only the input that has not run yet.
@@ -577,7 +575,7 @@ pub(crate) async fn serve_connection(
         read_size: SMALL_BUFFER,
         permit: None,
         grants: Grants::default(),
-        resident: None,
+        kept_buffers: None,
         large_buffers: None,
         is_input_waiting: false,
         wants_long_reads: false,
@@ -708,7 +706,8 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         let capacity = connection.buffer.capacity() + connection.session.out.bytes.capacity();
         let has_run_commands = connection.parser.consumed() > 0;
         connection.release_input();
-        if has_run_commands && capacity > 2 * SMALL_BUFFER && !connection.try_resident(&budget) {
+        if has_run_commands && capacity > 2 * SMALL_BUFFER && !connection.try_keep_buffers(&budget)
+        {
             connection.free_buffers();
         } else if capacity > UNCOUNTED_BUFFER_BYTES {
             connection.limit_buffers(&budget);
@@ -728,17 +727,21 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         }
         let spare_capacity = connection.buffer.capacity() - connection.buffer.len();
         let read = loop {
-            let lacks_turn = is_encrypted && connection.lacks_turn(&budget);
+            let lacks_memory = is_encrypted && connection.lacks_memory(&budget);
             let read = wait_for_client(
                 &mut connection.grants,
                 &budget,
                 connection.buffer.capacity(),
-                pin!(socket.read(&mut connection.buffer, &mut connection.session, lacks_turn)),
+                pin!(socket.read(
+                    &mut connection.buffer,
+                    &mut connection.session,
+                    lacks_memory
+                )),
             )
             .await;
             match read {
-                Err(error) if lacks_turn && error.kind() == io::ErrorKind::WouldBlock => {
-                    Box::pin(connection.wait_for_turn(socket, &budget)).await?;
+                Err(error) if lacks_memory && error.kind() == io::ErrorKind::WouldBlock => {
+                    Box::pin(connection.wait_for_memory(socket, &budget)).await?;
                 }
                 read => break read?,
             }
@@ -748,13 +751,13 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         }
         connection.is_input_waiting = read == spare_capacity;
         // A client that sends a command slowly gets back in line.
-        if connection.grants.turn.is_some()
-            && connection.session.start_clock() > connection.grants.turn_since + MAX_STALL
+        if connection.grants.memory.is_some()
+            && connection.session.start_clock() > connection.grants.memory_since + MAX_STALL
         {
-            connection.grants.turn = None;
+            connection.grants.memory = None;
         }
-        if connection.buffer.len() >= MIN_TURN_BYTES && connection.lacks_turn(&budget) {
-            Box::pin(connection.wait_for_turn(socket, &budget)).await?;
+        if connection.buffer.len() >= SMALL_BUFFER / 2 && connection.lacks_memory(&budget) {
+            Box::pin(connection.wait_for_memory(socket, &budget)).await?;
         }
         if connection.is_input_waiting {
             connection.read_more(socket).await;

@@ -57,7 +57,7 @@ impl Departures {
         socket: RawFd,
         connection: impl Future<Output = ()>,
     ) {
-        let cancellation = Cancellation::of_client(move || have_peers_closed(&[socket]) == [true]);
+        let cancellation = Cancellation::of_socket(socket);
         let _registration = self.register(Connection {
             socket,
             was_closed: false,

@@ -36,7 +36,7 @@ use crate::http::HttpFrontend;
 use crate::net::listen::{Admission, ConnectionLimiter};
 pub use crate::serve::accept::ConnectionThreads;
 use crate::serve::accept::{
-    Builders, HttpListener, accept, connection_runtime, move_to, serve_connection, until_dismissed,
+    Builders, HttpListener, connection_runtime, serve_connection, until_dismissed,
 };
 pub use crate::serve::check::{check, check_addresses};
 use crate::serve::dir_guard::DirGuard;
@@ -50,7 +50,6 @@ pub use crate::serve::signals::termination;
 use crate::telemetry::logging;
 use crate::{resp, tasks};
 
-mod abandoned;
 mod accept;
 mod beyond_limit;
 mod bind;
@@ -59,6 +58,8 @@ mod check;
 mod dir_guard;
 mod early_http;
 mod error;
+mod http1_memory;
+mod http2_memory;
 pub mod join;
 mod new_node;
 mod node;
@@ -67,7 +68,6 @@ mod reload;
 mod signals;
 mod start;
 mod trim;
-mod turns;
 
 /// A worker takes every so many tasks from the shared queue. That has the acknowledged writes, and with thousands of
 /// busy connections also what the workers' own queues cannot hold.
@@ -179,11 +179,16 @@ impl Server {
             http1: builder,
             config: Arc::new(self.config.clone()),
             grpc: Arc::new(GrpcFrontend::new()),
+            open_http2: Arc::default(),
         };
         let runtime = connection_runtime(self.cluster.as_deref(), self.connection_threads);
         let is_on_raft_thread = runtime.id() != Handle::current().id();
         let raft_first = Arc::new(RaftFirst::default());
-        let mut limiter = ConnectionLimiter::new(&self.frontend.metrics, self.config.connections);
+        let refusal = self.listeners[0]
+            .handshake
+            .if_plaintext(crate::http::problem::unread());
+        let mut limiter =
+            ConnectionLimiter::new(&self.frontend.metrics, self.config.connections, refusal);
         let core = self.core.clone();
         let delay = self.config.drain_delay;
         let shutdown = async move {
@@ -200,10 +205,9 @@ impl Server {
         let replaced = Arc::clone(&self.dir_guard).replaced();
         tokio::pin!(replaced);
         let mut failure = None;
-        let mut first_listener = 0;
+        let sockets: Vec<_> = self.listeners.iter().map(|it| &it.listener).collect();
         loop {
-            first_listener += 1;
-            let (accepted, listener) = tokio::select! {
+            let accepted = tokio::select! {
                 biased;
                 () = &mut shutdown => break,
                 reason = &mut failed => {
@@ -216,33 +220,26 @@ impl Server {
                     tracing::error!("shutting down: {reason}");
                     break;
                 }
-                accepted = accept(&self.listeners, first_listener) => accepted,
+                accepted = limiter.accept(&sockets, self.core.store().pool()) => accepted,
             };
-            let Some((stream, peer, admission)) = limiter.admit(accepted).await else {
+            let Some(admitted) = limiter.admit(accepted).await else {
                 continue;
             };
-            let stream = match move_to(&runtime, stream) {
-                Ok(stream) => stream,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot serve a connection");
-                    continue;
-                }
-            };
+            let listener = &self.listeners[admitted.accepted.listener];
             let frontend = Arc::clone(&self.frontend);
-            let (departures, socket) =
-                (Arc::clone(&frontend.metrics.departures), stream.as_raw_fd());
+            let departures = Arc::clone(&frontend.metrics.departures);
+            let socket = admitted.accepted.stream.as_raw_fd();
             // A connection that opens later is told why with each request.
             let may_be_dismissed =
                 self.cluster.is_some() && !self.core.shards().members.is_outcast();
             let standing = may_be_dismissed.then(|| Arc::clone(self.core.store().standing()));
-            let place = match &admission {
+            let place = match &admitted.admission {
                 Admission::WithinLimit(_) => None,
                 Admission::BeyondLimit(place) => Some(Arc::clone(place)),
             };
             let connection = serve_connection(
                 builders.clone(),
-                (stream, peer, admission),
-                tokio::time::Instant::now(),
+                admitted,
                 (
                     frontend,
                     listener.dialect_handler.clone(),
@@ -296,6 +293,7 @@ impl Server {
                 Err(error) => tracing::warn!(%error, "cannot transfer leadership"),
             }
         }
+        drop(limiter);
         drop(listeners);
         let _ = stop.send(Phase::Draining);
         drop((alive, stopping));

@@ -5,7 +5,8 @@
 //!
 //! * **Writers are admitted in order.** While writers wait, new ones queue behind them, so small writes cannot starve a
 //!   large one.
-//! * **A writer is refused only after `limits.write_delay`,** and only if the engine then still refuses it.
+//! * **A writer is refused only after `limits.write_delay`,** or just before the deadline that its client has stated,
+//!   and only if the engine then still refuses it.
 //! * **The queue does not outlive the overload.** Passing the head from writer to writer is slower than writing, so a
 //!   busy queue might never empty. New writers bypass it once the engine has admitted `CALM_WRITES` in a row.
 
@@ -20,6 +21,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
+use crate::line::{Class, Request, Stop};
 
 /// Queued writes that must pass without a delay before new writers stop joining the queue.
 const CALM_WRITES: usize = 256;
@@ -133,7 +135,8 @@ impl Writer<'_> {
         let now = queue.clock.monotonic();
         let deadline = self.deadline.get_or_insert_with(|| {
             queue.stalls.fetch_add(1, Ordering::Relaxed);
-            now.saturating_add(queue.max_delay)
+            let stated = Request::current(Class::named("write"), Stop::AtDeadline).max_wait();
+            now.saturating_add(queue.max_delay.min(stated.unwrap_or(Duration::MAX)))
         });
         deadline.saturating_sub(now)
     }
@@ -195,7 +198,8 @@ impl Writer<'_> {
         if time_left.is_zero() {
             let detail = format!(
                 "writes arrive faster than the server can store them ({}), and this one has waited for \
-                 limits.write_delay, {:?}; nothing was written. Write more slowly, or raise the limit",
+                 limits.write_delay, {:?}, or its own timeout; nothing was written. Write more slowly, or raise the \
+                 limit",
                 error.detail, self.queue.max_delay
             );
             return Err(Error { detail, ..error });

@@ -30,9 +30,10 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{Error, RETRY_LATER_MS, Result};
+use crate::line::Slots;
 
 pub use buffers::UNCOUNTED_BUFFER_BYTES;
-pub use connections::{Connections, TurnKind};
+pub use connections::{Connections, MAX_STALL};
 pub use tables::{Charge, Table, Tables};
 
 /// Replies of at least this many bytes count as requests do, and smaller ones as buffers.
@@ -72,6 +73,9 @@ struct Shared {
     allowances: Arc<Semaphore>,
     /// The free bytes of the pool for buffers.
     buffers: Arc<Semaphore>,
+    /// The requests and the streams that wait for room in `buffers`. Only the first in line looks for it.
+    waiting_requests: Slots,
+    waiting_streams: Slots,
     connections: Connections,
     tables: Arc<Tables>,
 }
@@ -97,6 +101,8 @@ impl Budget {
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
             allowances: Arc::new(Semaphore::new(tables.limit_bytes() / ALLOWANCE_BYTES)),
             buffers: Arc::new(Semaphore::new(tables.limit_bytes())),
+            waiting_requests: Slots::new(1),
+            waiting_streams: Slots::new(1),
             connections: Connections::new(tables.limit_bytes()),
             tables,
         }))
@@ -214,7 +220,7 @@ impl Budget {
         Charge::new(Arc::clone(&self.0.tables), table)
     }
 
-    /// The places of busy connections.
+    /// The memory of connections.
     pub fn connections(&self) -> &Connections {
         &self.0.connections
     }

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `error` | the error type and its codes |
 //! | `backoff` | the pauses between retries |
+//! | `line` | the waiting line: deadlines, refusals and fairness |
 //! | `limits`, `budget` | size checks of requests; the memory budget |
 //! | `pool` | the blocking pool |
 //! | `backpressure` | the queue of writers that the engine has told to wait |
@@ -22,7 +23,7 @@
 //! | `store` | [`Store`]: reads, writes, namespaces and stored users |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `backoff`, `limits`,
-//! `budget`, `pool`, `backpressure`, `dedup`, `access`, `expiry`, `range`, `fingerprint`, `idempotency`,
+//! `line`, `budget`, `pool`, `backpressure`, `dedup`, `access`, `expiry`, `range`, `fingerprint`, `idempotency`,
 //! `permit`, `backend`, `watch`, `txn`, `agreement`, `standing`, `store`, `testing`.
 #![deny(missing_docs)]
 
@@ -38,6 +39,7 @@ pub mod expiry;
 pub mod fingerprint;
 pub mod idempotency;
 pub mod limits;
+pub mod line;
 pub mod permit;
 pub mod pool;
 pub mod range;

@@ -7,6 +7,7 @@ use firn_kv::txn::shard_reads::ShardReads;
 use firn_store::access::Caller;
 use firn_store::backend::batch::Batch;
 use firn_store::backend::write::Receipt;
+use firn_store::line::Class;
 use firn_store::pool::WorkKind;
 use firn_store::store::overdue::ReadTime;
 use firn_store::store::write::Versions;
@@ -140,7 +141,7 @@ impl Redis {
         }
         let run = move || run_jobs(jobs.into_iter(), is_slow);
         let kind = if is_slow {
-            WorkKind::Other
+            WorkKind::Other(Class::named("script"))
         } else {
             WorkKind::Small
         };

@@ -17,12 +17,13 @@ use firn_store::dedup::{self, RequestStatus};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::idempotency::WrittenVersions;
+use firn_store::line::Slot;
 use firn_store::store::overdue::ReadTime;
 use firn_store::store::write::Versions;
 use firn_store::txn::job::{Job, JobStep, Txn, Upkeep, WaitKeys};
 use firn_store::txn::write_set::PendingWrite;
 use smallvec::SmallVec;
-use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use crate::context::wait::{WaitKind, WaitSpec};
 use crate::context::{Context, multi_get};
@@ -101,7 +102,7 @@ pub(crate) struct CommandJob {
     /// Set if a script needs more time than a job with latches may take.
     pub(super) is_too_slow: bool,
     /// Limits the number of such scripts.
-    pub(super) permit: Option<OwnedSemaphorePermit>,
+    pub(super) permit: Option<Slot>,
     /// The time of the first step that has found a key with a deadline.
     pub(super) read_time: Option<ReadTime>,
     needs_pool: bool,

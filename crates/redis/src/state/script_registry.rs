@@ -5,23 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::key::SeqNo;
 use firn_store::budget::{Budget, Charge, Table};
-use firn_store::error::{Error, RETRY_LATER_MS, Result};
+use firn_store::error::{Error, Result};
+use firn_store::line::{Class, Slot, Slots, Stop};
 use parking_lot::Mutex;
 use sha1::{Digest, Sha1};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The memory of a cached script, besides the bytes of its source.
 const SCRIPT_BYTES: usize = 128;
-/// Maximum number of scripts on the blocking pool. Others wait, so that threads remain for reads from disk.
+/// Maximum number of one user's scripts on the blocking pool. Others wait, so that threads remain for reads.
 const MAX_BLOCKING: usize = 64;
-/// How long a script waits for a permit to use the blocking pool.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of scripts that are remembered as completed.
 const MAX_COMPLETED: usize = 100_000;
 /// Number of lists of running scripts. Threads use different lists, to avoid lock contention.
@@ -104,7 +101,7 @@ pub struct Scripts {
     generation: AtomicU64,
     running: [Arc<Shard>; SHARDS],
     is_disabled: AtomicBool,
-    blocking: Arc<Semaphore>,
+    blocking: Slots,
 }
 
 impl Scripts {
@@ -119,7 +116,7 @@ impl Scripts {
             generation: AtomicU64::new(next_generation()),
             running: Default::default(),
             is_disabled: AtomicBool::new(false),
-            blocking: Arc::new(Semaphore::new(MAX_BLOCKING)),
+            blocking: Slots::new(MAX_BLOCKING),
         }
     }
 }
@@ -268,15 +265,10 @@ impl Scripts {
     }
 
     /// Waits until a script may take a thread of the blocking pool.
-    pub(crate) async fn blocking_permit(&self) -> Result<OwnedSemaphorePermit> {
-        let permit = Arc::clone(&self.blocking).acquire_owned();
-        let permit = tokio::time::timeout(PERMIT_TIMEOUT, permit).await;
-        permit.ok().and_then(|permit| permit.ok()).ok_or_else(|| {
-            let detail = format!(
-                "{MAX_BLOCKING} long scripts are running, so this one was not run; try again later"
-            );
-            Error::overloaded(detail, RETRY_LATER_MS)
-        })
+    pub async fn blocking_permit(&self) -> Result<Slot> {
+        self.blocking
+            .take(Class::named("script"), Stop::AtDeadline)
+            .await
     }
 
     /// Records that a leader ran a script without crashing, so that it may be retried after a leader failure. `script`

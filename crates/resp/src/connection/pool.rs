@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::pin;
 
+use firn_service::line::Class;
 use firn_service::pool::WorkKind;
 use firn_service::redis::CommandList;
 use firn_service::redis::read_ahead::MAX_COMMANDS;
@@ -74,10 +75,10 @@ fn kind_of_work(connection: &Connection, reason: Wait) -> WorkKind {
         return WorkKind::Small;
     }
     if !connection.has_command || !session.request.is_empty() {
-        return WorkKind::Other;
+        return WorkKind::Other(Class::named("pipeline"));
     }
     let Some(row) = session.table.find(parser.args(buffer).get(0)) else {
-        return WorkKind::Other;
+        return WorkKind::Other(Class::named("pipeline"));
     };
     let command = &session.table.rows[usize::from(row)];
     // Operators need `INFO` and `CONFIG` most when the queue is long.
@@ -94,9 +95,9 @@ fn kind_of_work(connection: &Connection, reason: Wait) -> WorkKind {
         && command.is("readonly")
         && matches!(command.exec_mode, ExecMode::Read | ExecMode::BlockingPool)
     {
-        WorkKind::Read
+        WorkKind::Read(Class::named(command.name))
     } else {
-        WorkKind::Other
+        WorkKind::Other(Class::named(command.name))
     }
 }
 
@@ -151,7 +152,7 @@ pub(super) async fn run(
         Ok(done) => done,
         Err(error) => {
             // A client that has closed only its sending half must not take the end of the input for an empty reply.
-            if kind == WorkKind::Read && has_reply && !has_sent_part {
+            if matches!(kind, WorkKind::Read(_)) && has_reply && !has_sent_part {
                 let line = format!("-{} {}\r\n", error.code.resp_prefix(), error.detail);
                 socket.write_bytes(line.as_bytes(), true).await?;
             }

@@ -103,12 +103,12 @@ impl Socket {
     }
 
     /// Reads input, and sends pushed messages while it waits. Returns 0 if the connection should close.
-    /// With `lacks_turn`, it fails as `WouldBlock` instead of decrypting a long record.
+    /// With `lacks_memory`, it fails as `WouldBlock` instead of decrypting a long record.
     pub(super) async fn read(
         &mut self,
         buffer: &mut Vec<u8>,
         session: &mut Session,
-        lacks_turn: bool,
+        lacks_memory: bool,
     ) -> io::Result<usize> {
         let idle = self.timeouts.idle;
         let mut timer = (!idle.is_zero()).then(|| Box::pin(tokio::time::sleep(idle)));
@@ -135,7 +135,7 @@ impl Socket {
                         .take(spare_capacity, |bytes| buffer.extend_from_slice(bytes));
                     return Poll::Ready(Ok(Some(buffer.len() - before)));
                 }
-                if lacks_turn && self.stream.is_long_record_next() {
+                if lacks_memory && self.stream.is_long_record_next() {
                     return Poll::Ready(Err(io::ErrorKind::WouldBlock.into()));
                 }
                 if let Poll::Ready(read) = pin!(self.stream.read_buf(buffer)).poll(cx) {

@@ -3,6 +3,7 @@
 use firn_api::code::Code;
 use firn_service::Caller;
 use firn_service::access::{Credentials, rate_limit};
+use firn_service::line::{record_user, user_id};
 use firn_service::redis::spec::DIAGNOSTICS;
 
 use crate::auth::{log_in_by_certificate, may_use, may_use_all};
@@ -78,6 +79,7 @@ impl Session {
             Some(sentinel) => Some(allowed_on_sentinel(self.table, &caller, sentinel.is_open)),
         };
         self.client.names.lock().user = caller.name().to_owned();
+        record_user(&self.cancellation, user_id(caller.name()));
         let service = self.shared.core.serve(caller);
         self.serve(service);
     }

@@ -131,10 +131,6 @@ pub(crate) struct Rows {
 }
 
 impl Sink for Rows {
-    fn may_be_refused(&self) -> bool {
-        false
-    }
-
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()> {
         // The dialects cannot represent collections such as hashes.
         if entry

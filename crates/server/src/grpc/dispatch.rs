@@ -1,9 +1,11 @@
 //! Dispatches a gRPC call to its handler, and handles authentication, limits, deadlines and metrics.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_replica::cancellation::Cancellation;
 use firn_service::Caller;
 use firn_service::access::Requirement;
 use firn_service::error::{Error, Result};
@@ -77,12 +79,15 @@ impl GrpcFrontend {
                 };
                 frontend.core.shards().members.permit(action)?;
             }
-            let work = self.dispatch(frontend, parts, body, method, &running);
+            let work = pin!(self.dispatch(frontend, parts, body, method, &running));
             match deadline {
                 None => work.await,
-                Some(at) => timeout_at(at, work)
-                    .await
-                    .unwrap_or_else(|_| Err(status::deadline_exceeded())),
+                Some(at) => timeout_at(
+                    at,
+                    Cancellation::current().with_deadline(deadline).scope(work),
+                )
+                .await
+                .unwrap_or_else(|_| Err(status::deadline_exceeded())),
             }
         };
         let answer = answer.await;

@@ -173,13 +173,17 @@ impl BufferedCall<'_> {
         let read = if bytes <= INLINE_WRITE_BYTES {
             read(self.core)
         } else {
-            Box::pin(self.core.inline_or_blocking(bytes, read)).await
+            Box::pin(self.core.parse(bytes, read)).await
         };
-        let request = match read.unwrap_or_else(|error| Err(status::from_error(&error))) {
-            Ok(request) => request,
-            Err(refused) => {
+        let request = match read {
+            Ok(Ok(request)) => request,
+            Ok(Err(invalid)) => {
                 self.running.set_code(Code::InvalidArgument.name());
-                return refused.into_http();
+                return invalid.into_http();
+            }
+            Err(error) => {
+                self.running.set_code(error.code.name());
+                return status::from_error(&error).into_http();
             }
         };
         match handler(request).await {

@@ -6,9 +6,11 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_api::text::base64_decode;
+use firn_replica::cancellation::Cancellation;
 use firn_service::access::rate_limit::Client;
 use firn_service::access::{Credentials, DEFAULT_USER};
 use firn_service::error::{Error, Result};
+use firn_service::line::{record_user, user_id};
 use firn_service::{Caller, Service};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
@@ -103,6 +105,7 @@ impl RequestHandler {
                 unauthenticated(detail)
             })?,
         };
+        record_user(&Cancellation::current(), user_id(caller.name()));
         let handler = Arc::new(Self::new(&self.frontend, caller));
         *self.cached_login.lock() = Some(CachedLogin {
             header: header.cloned(),

@@ -1,10 +1,12 @@
 //! Dispatches an HTTP request to its handler, and handles authentication, limits, common headers and metrics.
 
 use std::borrow::Cow;
+use std::pin::pin;
 use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_api::text;
+use firn_replica::cancellation::Cancellation;
 use firn_service::DEFAULT_NAMESPACE;
 use firn_service::access::Requirement;
 use firn_service::access::rate_limit::Client;
@@ -19,6 +21,7 @@ use http::{HeaderValue, Method, StatusCode, Version};
 use hyper::body::Incoming;
 
 use crate::http::body::Upload;
+use crate::http::hints::Hints;
 use crate::http::query::Params;
 use crate::http::request::Request;
 use crate::http::route::{ShardRoute, Target, not_found};
@@ -183,11 +186,18 @@ impl RequestHandler {
         if let Some(is_misrouted) = is_misrouted {
             *is_misrouted = routing::is_misrouted(&handler.service, &parts.headers);
         }
-        if transaction::has_headers(&parts.headers) {
-            let work = Box::pin(handler.dispatch(parts, target, body, running));
-            return transaction::run(&parts.headers, work).await;
+        let hints = Hints::of(&parts.headers, running.socket_wait())?;
+        let work = pin!(handler.dispatch(parts, target, body, running));
+        if hints.deadline.is_none() && !hints.concerns_transactions {
+            return work.await;
         }
-        handler.dispatch(parts, target, body, running).await
+        let work = Cancellation::current()
+            .with_deadline(hints.deadline)
+            .scope(work);
+        if hints.concerns_transactions {
+            return Box::pin(transaction::run(&parts.headers, work)).await;
+        }
+        work.await
     }
 
     async fn dispatch(

@@ -20,6 +20,7 @@ mod console;
 pub mod cors;
 mod dispatch;
 pub(crate) mod filling;
+mod hints;
 pub(crate) mod items;
 pub(crate) mod kv;
 pub mod offline_batch;
@@ -223,7 +224,7 @@ impl RequestHandler {
         let len = bytes.len();
         received.for_items = items::reserve_for_json(&self.service, &bytes, form).await?;
         let parse = move |core: &Core| parse(core, &bytes.slice_ref(text::without_mark(&bytes)));
-        let parse_result = self.service.inline_or_blocking(len, parse).await;
+        let parse_result = self.service.parse(len, parse).await;
         Ok((parse_result?, received))
     }
 }

@@ -1,9 +1,12 @@
 //! Encodes errors as `application/problem+json`.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 use firn_api::http::{PROBLEM_JSON, Problem};
 use firn_api::text;
 use firn_service::error::Error;
+use firn_service::line::too_late;
 use http::header::{
     ACCEPT_ENCODING, CONNECTION, CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE,
 };
@@ -35,6 +38,12 @@ pub(crate) fn raw(problem: &Problem) -> String {
 pub(crate) fn plain_to_tls() -> String {
     let detail = "this port speaks TLS only: use https://";
     raw(&Problem::new(Code::InvalidArgument, detail))
+}
+
+/// Returns the response for a request that is refused unread, because it has waited for too long.
+pub(crate) fn unread() -> &'static str {
+    static RESPONSE: LazyLock<String> = LazyLock::new(|| raw(&body_of(&too_late(), "")));
+    &RESPONSE
 }
 
 /// The problem document of an error at this path.

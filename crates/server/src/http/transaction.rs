@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_replica::transport::BoxFuture;
 use firn_service::error::Result;
 use firn_service::precedence::{Contender, with_max_wait};
 use http::HeaderMap;
 use tokio::time::Instant;
 
-const KV_MAX_WAIT: &str = "kv-max-wait";
-const KV_TRANSACTION: &str = "kv-transaction";
+pub(super) const KV_MAX_WAIT: &str = "kv-max-wait";
+pub(super) const KV_TRANSACTION: &str = "kv-transaction";
 const HEXADECIMAL: u32 = 16;
 
 /// Reads `ID,AGE_MS,RESERVE_MS`. A header that cannot be parsed is ignored, like any hint.
@@ -28,20 +27,16 @@ pub(super) fn contender_of(request: &HeaderMap) -> Option<Contender> {
     })
 }
 
-/// Whether a request must [`run`] here. Comparing its few names is cheaper than two lookups.
-pub(super) fn has_headers(request: &HeaderMap) -> bool {
-    request
-        .keys()
-        .any(|name| matches!(name.as_str(), KV_TRANSACTION | KV_MAX_WAIT))
-}
-
 fn max_wait_of(request: &HeaderMap) -> Option<Duration> {
     let text = request.get(KV_MAX_WAIT)?.to_str().ok()?;
     text.parse().ok().map(Duration::from_millis)
 }
 
 /// Does the work of a request as its headers say.
-pub(super) async fn run<T>(request: &HeaderMap, work: BoxFuture<'_, Result<T>>) -> Result<T> {
+pub(super) async fn run<T>(
+    request: &HeaderMap,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let started_at = Instant::now();
     let done = with_max_wait(max_wait_of(request).unwrap_or(Duration::MAX), work).await;
     let has_lost = done

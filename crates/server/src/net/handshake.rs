@@ -1,11 +1,16 @@
 //! Starts a client connection, with a TLS handshake if the server has client-facing certificates.
 //!
 //! A plaintext client on a TLS port is detected by its first byte, and gets a plaintext error in the port's protocol.
+//!
+//! A handshake costs as much as dozens of gets, and after a pause all clients need one at once. So it is skipped
+//! if the client has closed the connection.
 
 use std::io;
+use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_io::hangup::have_peers_closed;
 use firn_peer::Tls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -51,6 +56,11 @@ impl Handshake {
         })
     }
 
+    /// `message`, if a client can read it before any handshake.
+    pub(crate) fn if_plaintext(&self, message: &str) -> Option<String> {
+        self.tls.is_none().then(|| message.to_owned())
+    }
+
     /// Performs the TLS handshake, if the listener uses TLS, within `limits.header_timeout`.
     pub(crate) async fn begin(&self, stream: TcpStream) -> io::Result<Stream> {
         let Some(tls) = &self.tls else {
@@ -74,6 +84,7 @@ impl Handshake {
             let detail = "the client did not use TLS";
             return Err(io::Error::new(io::ErrorKind::InvalidData, detail));
         }
+        require_open(stream.as_raw_fd())?;
         match tls.accept(self.alpn, stream).await {
             Ok(stream) => Ok(Stream::Tls(Box::new(stream))),
             Err((error, mut stream)) => {
@@ -85,9 +96,11 @@ impl Handshake {
     }
 
     /// Sends `reason` to a rejected client and closes the connection.
-    pub(crate) async fn refuse(&self, stream: TcpStream, reason: &str) {
+    pub(crate) async fn refuse(&self, stream: std::net::TcpStream, reason: &str) {
         let refuse = async {
-            if let Ok(mut stream) = self.begin(stream).await {
+            if let Ok(stream) = TcpStream::from_std(stream)
+                && let Ok(mut stream) = self.begin(stream).await
+            {
                 send_and_close(&mut stream, reason.as_bytes()).await;
             }
         };
@@ -95,9 +108,22 @@ impl Handshake {
     }
 }
 
+fn require_open(socket: RawFd) -> io::Result<()> {
+    if have_peers_closed(&[socket]) == [true] {
+        return Err(io::Error::new(
+            io::ErrorKind::UnexpectedEof,
+            "the client left before the handshake",
+        ));
+    }
+    Ok(())
+}
+
 /// Sends a final message and waits briefly for the client to close. Closing with unread input would reset the
 /// connection and could destroy the message.
-async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), message: &[u8]) {
+pub(crate) async fn send_and_close(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    message: &[u8],
+) {
     let exchange = async {
         stream.write_all(message).await?;
         stream.shutdown().await?;

@@ -4,15 +4,16 @@
 //! limited to a share of the process's descriptors.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use firn_peer::AcceptBackoff;
+use firn_service::pool::Pool;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
+use tokio::net::TcpListener;
 use tokio::time::Instant;
 
+use crate::net::backlog::{Accepted, Backlog, Starting};
 use crate::net::reserve::{Place, Reserve};
 use crate::telemetry::metrics::Metrics;
 
@@ -23,6 +24,12 @@ const RESERVED_DESCRIPTORS: u64 = 32;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Idle time before TCP keepalive probes start, as in Redis.
 const KEEPALIVE: Duration = Duration::from_secs(300);
+
+/// A client that abandons a read connects again. Receiving thousands of those a second would leave no time to serve
+/// them. So a listener pauses for a millisecond after this many abandoned reads, and they leave its backlog instead.
+const ABANDONED_PER_PAUSE: u64 = 2;
+/// A listener owes pauses for at most this many reads, so that it is fast again soon after an overload.
+const MAX_ABANDONED_OWED: u64 = 256;
 
 /// Returns the connection limit: `configured`, or less if the open file limit requires it.
 pub(crate) fn max_connections(configured: u64, max_open_files: Option<u64>) -> u64 {
@@ -81,42 +88,74 @@ pub(crate) enum Admission {
     BeyondLimit(Arc<Place>),
 }
 
+/// A connection that will be served.
+#[derive(Debug)]
+pub(crate) struct Admitted {
+    pub(crate) accepted: Accepted,
+    pub(crate) admission: Admission,
+    pub(crate) starting: Starting,
+}
+
 /// Enforces the connection limit for a front end.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
     metrics: Arc<Metrics>,
     max_connections: u64,
+    backlog: Backlog,
+    /// The part of [`Pool::abandoned_reads`] for which the listener has paused.
+    abandoned_reads: u64,
     reserve: Reserve,
     limit_logged_at: Option<Instant>,
     failures: AcceptErrors,
 }
 
 impl ConnectionLimiter {
-    pub(crate) fn new(metrics: &Arc<Metrics>, max_connections: u64) -> Self {
+    pub(crate) fn new(
+        metrics: &Arc<Metrics>,
+        max_connections: u64,
+        refusal: Option<String>,
+    ) -> Self {
         Self {
             metrics: Arc::clone(metrics),
             max_connections,
+            backlog: Backlog::new(refusal),
+            abandoned_reads: 0,
             reserve: Reserve::default(),
             limit_logged_at: None,
             failures: AcceptErrors::default(),
         }
     }
 
-    /// Admits an accepted connection. Returns `None` if `accept` failed or the reserve is full too.
-    pub(crate) async fn admit(
+    /// Waits for the next connection that is worth serving. Cancel-safe.
+    pub(crate) async fn accept(
         &mut self,
-        accepted: io::Result<(TcpStream, SocketAddr)>,
-    ) -> Option<(TcpStream, SocketAddr, Admission)> {
+        listeners: &[&TcpListener],
+        pool: &Pool,
+    ) -> io::Result<Accepted> {
+        if pool.abandoned_reads() >= self.abandoned_reads + ABANDONED_PER_PAUSE {
+            let forgiven = pool.abandoned_reads().saturating_sub(MAX_ABANDONED_OWED);
+            self.abandoned_reads = self.abandoned_reads.max(forgiven) + ABANDONED_PER_PAUSE;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let open = self.metrics.connections.get() as usize;
+        self.backlog
+            .next(listeners, open, self.max_connections as usize)
+            .await
+    }
+
+    /// Admits an accepted connection. Returns `None` if `accept` failed or the reserve is full too.
+    pub(crate) async fn admit(&mut self, accepted: io::Result<Accepted>) -> Option<Admitted> {
         let metrics = &self.metrics;
-        let (stream, peer) = match accepted {
+        let accepted = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 self.failures.record(&error, Some(metrics)).await;
                 return None;
             }
         };
+        let starting = self.backlog.start();
         // Disable Nagle's algorithm, so that small replies do not wait for earlier ACKs.
-        let _ = stream.set_nodelay(true);
+        let _ = accepted.stream.set_nodelay(true);
         if metrics.connections.get() >= i64::try_from(self.max_connections).unwrap_or(i64::MAX) {
             if self
                 .limit_logged_at
@@ -133,14 +172,23 @@ impl ConnectionLimiter {
                 metrics.refused_connections.inc();
                 return None;
             };
-            return Some((stream, peer, Admission::BeyondLimit(Arc::new(place))));
+            let admission = Admission::BeyondLimit(Arc::new(place));
+            return Some(Admitted {
+                accepted,
+                admission,
+                starting,
+            });
         }
         // Keepalive frees the slots of dead clients, and keeps idle connections alive through NATs and firewalls.
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE);
-        let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+        let _ = SockRef::from(&accepted.stream).set_tcp_keepalive(&keepalive);
         metrics.connections.inc();
-        let slot = ConnectionSlot(Arc::clone(metrics));
-        Some((stream, peer, Admission::WithinLimit(slot)))
+        let admission = Admission::WithinLimit(ConnectionSlot(Arc::clone(metrics)));
+        Some(Admitted {
+            accepted,
+            admission,
+            starting,
+        })
     }
 }
 

@@ -60,7 +60,7 @@ const MAX_BYTES_BEHIND_WATCH: usize = 8 << 10;
 /// The size with which hyper's read buffer begins.
 const SMALL_BUFFER_BYTES: usize = 8 << 10;
 /// Enough of a request for its method and the start of its path.
-const PEEK_BYTES: usize = 32;
+const PEEK_BYTES: usize = 128;
 /// A value that `Activity::phase` never has.
 const NO_PHASE: u64 = u64::MAX;
 
@@ -78,6 +78,8 @@ pub struct Activity {
     open: AtomicU64,
     /// Incremented when a request starts or ends, and by each write of at least `PROGRESS_BYTES`.
     progress: AtomicU64,
+    /// How long the current request has waited before it was read, in milliseconds.
+    socket_wait_ms: AtomicU64,
     /// The last bytes received were not the end of a head or of a chunked body.
     is_mid_message: AtomicBool,
     /// The request body has a `Content-Length`, so its end has no marker.
@@ -116,6 +118,7 @@ impl Activity {
             has_unsent_output: AtomicBool::new(false),
             open,
             progress,
+            socket_wait_ms: AtomicU64::new(0),
             is_mid_message: AtomicBool::new(false),
             has_content_length: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
@@ -143,6 +146,16 @@ impl Activity {
     pub(crate) fn set_has_content_length(&self, has_content_length: bool) {
         self.has_content_length
             .store(has_content_length, Ordering::Relaxed);
+    }
+
+    /// Records a wait of the next request, which counts against its deadline.
+    pub(crate) fn add_socket_wait(&self, time: Duration) {
+        self.socket_wait_ms
+            .fetch_add(time.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn socket_wait(&self) -> Duration {
+        Duration::from_millis(self.socket_wait_ms.load(Ordering::Relaxed))
     }
 
     /// Records that a request was authenticated. With access control on, input is buffered during a blocked write only
@@ -201,6 +214,7 @@ impl Activity {
             next_phase |= HEAD;
         }
         self.phase.store(next_phase, Ordering::Relaxed);
+        self.socket_wait_ms.store(0, Ordering::Relaxed);
         self.progress.fetch_add(1, Ordering::Relaxed);
         self.open.fetch_sub(1, Ordering::Relaxed);
     }
@@ -353,7 +367,7 @@ impl TimeoutStream {
     /// # Errors
     /// A socket error or a timeout.
     pub async fn protocol(&mut self) -> io::Result<Protocol> {
-        // A decrypted record would take memory while the connection waits for its turn.
+        // A decrypted record would take memory while the connection waits in line.
         if self.stream.has_negotiated_http2() && self.stream.is_long_record_next() {
             return Ok(self.begin_http2());
         }
@@ -404,22 +418,6 @@ impl TimeoutStream {
         }
         self.first.extend_from_slice(input.filled());
         Ok(Some(&self.first))
-    }
-
-    /// Waits for the end of the input, and returns all of it, or `None` if it is long. The next read returns it again.
-    pub(crate) async fn peek_to_end(&mut self) -> Option<&[u8]> {
-        /// Less than hyper takes in its first read.
-        const MAX_BYTES: usize = 2 << 10;
-        self.peek().await.ok()??;
-        let mut seen = Vec::with_capacity(MAX_BYTES);
-        // An error ends the input too, as when a TLS client leaves without `close_notify`.
-        let _ = (&mut *self)
-            .take(MAX_BYTES as u64)
-            .read_to_end(&mut seen)
-            .await;
-        seen.append(&mut self.first);
-        self.first = seen;
-        (self.first.len() < MAX_BYTES).then_some(self.first.as_slice())
     }
 
     /// Takes back what hyper has read beyond the last request, and the right to the buffers that hyper had.

@@ -19,12 +19,14 @@ use firn_resp::Frontend;
 use firn_resp::connection::Accepted;
 use firn_resp::stats::ThreadCounters;
 use firn_service::Core;
+use firn_service::line::too_late;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::drain::{Phase, reached};
+use crate::net::backlog::Starting;
 use crate::net::handshake::{self, Handshake};
 use crate::net::listen::{Admission, ConnectionLimiter, ConnectionSlot};
 use crate::net::stream::Stream;
@@ -63,12 +65,13 @@ impl RespFrontend {
         let port = listener.local_addr().map_or(0, |address| address.port());
         let settings = settings_of(config, port);
         let cluster = cluster.map(|cluster| cluster as Arc<dyn firn_resp::host::Cluster>);
+        let handshake = Handshake::new(tls, handshake::RESP, PLAIN.into(), config);
         Self {
             listener,
             frontend: Frontend::new(core, cluster, metrics.clone(), entropy, &settings),
             metrics,
             max_clients: config.connections,
-            handshake: Handshake::new(tls, handshake::RESP, PLAIN.into(), config),
+            handshake,
             threads: config.resp_threads,
             deadlines_dir: config.data_dir.join("deadlines"),
         }
@@ -123,33 +126,38 @@ impl RespFrontend {
             spawn_data_tasks(&frontend, &metrics, heartbeats, deadlines_dir, &phase);
         }
         let mut next_worker = 0;
-        let mut limiter = ConnectionLimiter::new(&metrics, max_clients);
+        let error = too_late();
+        let refusal = format!("-{} {}\r\n", error.code.resp_prefix(), error.detail);
+        let mut limiter =
+            ConnectionLimiter::new(&metrics, max_clients, handshake.if_plaintext(&refusal));
+        let listeners = [&listener];
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = reached(&mut phase, Phase::Draining) => break,
-                accepted = listener.accept() => accepted,
+                accepted = limiter.accept(&listeners, frontend.core().store().pool()) => accepted,
             };
-            let (stream, slot) = match limiter.admit(accepted).await {
-                Some((stream, _, Admission::WithinLimit(slot))) => (stream, slot),
-                Some((stream, _, Admission::BeyondLimit(place))) => {
+            let Some(admitted) = limiter.admit(accepted).await else {
+                continue;
+            };
+            let stream = admitted.accepted.stream;
+            let slot = match admitted.admission {
+                Admission::WithinLimit(slot) => slot,
+                Admission::BeyondLimit(place) => {
                     let handshake = Arc::clone(&handshake);
                     tasks::spawn(
                         place.hold_for(async move { handshake.refuse(stream, TOO_MANY).await }),
                     );
                     continue;
                 }
-                None => continue,
-            };
-            let Ok(stream) = stream.into_std() else {
-                continue;
             };
             let worker = &workers[next_worker % workers.len()];
             next_worker += 1;
             // Cannot fail: a worker runs as long as this sender exists.
-            let _ = worker.send((stream, slot, alive.clone()));
+            let _ = worker.send((stream, admitted.starting, slot, alive.clone()));
         }
         drop(workers);
+        drop(limiter);
         drop(listener);
         frontend.drain();
         drop(alive);
@@ -223,7 +231,12 @@ async fn serve_stream(
 }
 
 /// An accepted socket for a worker, with its connection slot and its shutdown guard.
-type Incoming = (std::net::TcpStream, ConnectionSlot, mpsc::Sender<()>);
+type Incoming = (
+    std::net::TcpStream,
+    Starting,
+    ConnectionSlot,
+    mpsc::Sender<()>,
+);
 
 /// Starts a worker thread. It runs until the returned sender is dropped and its connections have closed.
 fn start_worker(
@@ -245,13 +258,14 @@ fn start_worker(
         loop {
             tokio::select! {
                 next = receiver.recv() => {
-                    let Some((stream, slot, alive)) = next else { break };
+                    let Some((stream, starting, slot, alive)) = next else { break };
                     let frontend = frontend.clone();
                     let metrics = Arc::clone(&metrics);
                     let handshake = Arc::clone(&handshake);
                     let counters = Arc::clone(&counters);
                     let mut phase = phase.clone();
                     connections.spawn(async move {
+                        starting.wait().await;
                         let begin = async { handshake.begin(TcpStream::from_std(stream)?).await };
                         let handshake_result = tokio::select! {
                             biased;

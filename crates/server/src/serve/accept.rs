@@ -1,10 +1,8 @@
 //! Accepts HTTP connections and serves each with HTTP/1 or HTTP/2.
 
-use std::io;
 use std::net::SocketAddr;
 use std::num::NonZero;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use firn_service::request::watch::WatchClient;
@@ -24,12 +22,13 @@ use crate::grpc::{self, GrpcFrontend};
 use crate::http::route::is_legacy_path;
 use crate::http::{HttpFrontend, RequestHandler};
 use crate::http2::{self, AnyBody, Replies};
+use crate::net::backlog::Accepted;
 use crate::net::handshake::Handshake;
-use crate::net::listen::Admission;
+use crate::net::listen::{Admission, Admitted};
 use crate::net::timeouts::{Activity, Protocol, TimeoutStream};
-use crate::serve::abandoned;
 use crate::serve::beyond_limit::{BeyondLimit, IDLE_TIMEOUT};
-use crate::serve::turns::{Http2Turn, detect_protocol, serve_http1};
+use crate::serve::http1_memory::{detect_protocol, serve_http1};
+use crate::serve::http2_memory::{Http2Memory, OpenConnections};
 
 /// Which threads serve HTTP connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,24 +49,6 @@ pub(super) struct HttpListener {
     pub(super) address: SocketAddr,
     pub(super) dialect_handler: Option<Arc<DialectHandler>>,
     pub(super) handshake: Arc<Handshake>,
-}
-
-/// Accepts the next connection from any listener. The polling order rotates with `first_listener`, so that a flood on
-/// one listener does not starve the others.
-pub(super) async fn accept(
-    listeners: &[HttpListener],
-    first_listener: usize,
-) -> (io::Result<(TcpStream, SocketAddr)>, &HttpListener) {
-    std::future::poll_fn(|cx| {
-        let (later, first) = listeners.split_at(first_listener % listeners.len());
-        for listener in first.iter().chain(later) {
-            if let Poll::Ready(accepted) = listener.listener.poll_accept(cx) {
-                return Poll::Ready((accepted, listener));
-            }
-        }
-        Poll::Pending
-    })
-    .await
 }
 
 /// With at most this many CPUs, the cluster node's thread also serves client connections.
@@ -93,30 +74,20 @@ pub(super) fn connection_runtime(
     node.unwrap_or_else(Handle::current)
 }
 
-/// Moves a socket to `runtime`.
-pub(super) fn move_to(runtime: &Handle, stream: TcpStream) -> io::Result<TcpStream> {
-    if runtime.id() == Handle::current().id() {
-        return Ok(stream);
-    }
-    let stream = stream.into_std()?;
-    let _guard = runtime.enter();
-    TcpStream::from_std(stream)
-}
-
 /// What a connection needs to serve each protocol.
 #[derive(Clone)]
 pub(super) struct Builders {
     pub(super) http1: http1::Builder,
     pub(super) config: Arc<Config>,
     pub(super) grpc: Arc<GrpcFrontend>,
+    pub(super) open_http2: Arc<OpenConnections>,
     /// Set with `legacy_apis`.
     pub(super) legacy: Option<Arc<DialectHandler>>,
 }
 
 pub(super) async fn serve_connection(
     mut builders: Builders,
-    (stream, peer, admission): (TcpStream, SocketAddr, Admission),
-    accepted_at: tokio::time::Instant,
+    admitted: Admitted,
     (frontend, dialect_handler, handshake): (
         Arc<HttpFrontend>,
         Option<Arc<DialectHandler>>,
@@ -126,8 +97,18 @@ pub(super) async fn serve_connection(
     mut phase: watch::Receiver<Phase>,
     alive: mpsc::Sender<()>,
 ) {
-    let has_given_up = abandoned::has_client_given_up(accepted_at.elapsed());
-    let (_slot, beyond_limit) = match admission {
+    let Accepted {
+        stream,
+        peer,
+        waited,
+        ..
+    } = admitted.accepted;
+    let stream = match TcpStream::from_std(stream) {
+        Ok(stream) => stream,
+        Err(error) => return tracing::warn!(%error, "cannot serve a connection"),
+    };
+    admitted.starting.wait().await;
+    let (_slot, beyond_limit) = match admitted.admission {
         Admission::WithinLimit(slot) => (Some(slot), None),
         Admission::BeyondLimit(place) => {
             builders.http1.keep_alive(false);
@@ -160,17 +141,6 @@ pub(super) async fn serve_connection(
         timeouts,
         frontend.core.clone(),
     );
-    if has_given_up
-        && dialect_handler.is_none()
-        && io
-            .peek_to_end()
-            .await
-            .is_some_and(abandoned::is_single_range)
-        && frontend.core.store().pool().shed_abandoned_read()
-    {
-        tracing::debug!("closed the connection of an abandoned range");
-        return;
-    }
     let connections = frontend.core.store().budget().connections();
     let protocol = match &dialect_handler {
         // Dialects support only HTTP/1.
@@ -185,7 +155,8 @@ pub(super) async fn serve_connection(
             tracing::debug!(%error, "connection ended");
             return;
         }
-        Ok((Protocol::Http1, turn)) => {
+        Ok((Protocol::Http1, memory)) => {
+            activity.add_socket_wait(waited);
             let handler = Arc::clone(&handler);
             let shared_activity = Arc::clone(&activity);
             let session = Arc::new(Session::default());
@@ -226,13 +197,13 @@ pub(super) async fn serve_connection(
                 service,
                 &activity,
                 connections,
-                turn,
+                memory,
                 &mut phase,
             )
             .await
         }
-        Ok((Protocol::Http2, turn)) => {
-            drop(turn);
+        Ok((Protocol::Http2, memory)) => {
+            drop(memory);
             // Boxed, or the task of every HTTP/1 connection would have room for it.
             Box::pin(serve_http2(
                 builders,
@@ -281,11 +252,8 @@ async fn serve_http2(
     phase: &mut watch::Receiver<Phase>,
 ) -> hyper::Result<()> {
     let budget = handler.core.store().budget().clone();
-    let mut turn = match beyond_limit {
-        Some(_) => Http2Turn::Exempt { _place: None },
-        None => Http2Turn::Idle,
-    };
     let is_beyond_limit = beyond_limit.is_some();
+    let mut memory = Http2Memory::new(budget.connections(), &builders.open_http2, is_beyond_limit);
     let replies = Arc::new(Replies::new(timeouts.write));
     let request_replies = Arc::clone(&replies);
     let grpc = builders.grpc;
@@ -336,7 +304,7 @@ async fn serve_http2(
     let mut sent_goaway = false;
     loop {
         tokio::select! {
-            result = turn.run(&activity, budget.connections(), streams.drive(connection.as_mut())) => {
+            result = memory.run(&activity, streams.drive(connection.as_mut())) => {
                 if let Some(result) = result {
                     return result;
                 }

@@ -28,6 +28,7 @@ use firn_store::Store;
 use firn_store::access::{Caller, Right};
 use firn_store::backend::{Consistency, ScopedNamespace, read_error};
 use firn_store::error::{Error, Result};
+use firn_store::line::Class;
 use firn_store::pool::WorkKind;
 use firn_store::store::overdue::FirstDeadline;
 use tokio::runtime::Handle;
@@ -89,7 +90,7 @@ impl Serve for CountCall {
         let count = || {
             let counter = Arc::clone(key_counter);
             let ns = ns.clone();
-            store.queue(WorkKind::Other, move || {
+            store.queue(WorkKind::Other(Class::named("dbsize")), move || {
                 let first_deadline = FirstDeadline::default();
                 let counted = counter.count_owned(caller, &ns, wants_sample, &first_deadline)?;
                 Ok((counted, first_deadline.get()))

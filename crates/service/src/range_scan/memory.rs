@@ -2,21 +2,15 @@
 //!
 //! A page without room is refused. A stream has sent its status already, so it waits, while it holds little.
 
-use std::time::Duration;
-
 use firn_store::Store;
 use firn_store::budget::{Budget, UNCOUNTED_BUFFER_BYTES};
 use firn_store::error::Result;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep};
 
 /// A page's reservation grows in multiples of this.
 const STEP_BYTES: usize = 48 << 10;
 /// The chunks of a stream that exist at once: one in the sink, and two in the transport.
 const CHUNKS_IN_FLIGHT: usize = 3;
-/// How long a stream waits for room. By default, stalled readers lose theirs sooner.
-const MAX_WAIT: Duration = Duration::from_secs(90);
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct ScanMemory {
     /// The sink may hold this much without a further reservation.
@@ -93,15 +87,12 @@ impl ScanMemory {
         let Some(bytes) = self.missing_bytes.take() else {
             return Ok(());
         };
-        let deadline = Instant::now() + MAX_WAIT;
-        loop {
-            let reserved = store.budget().reserve_buffer(bytes);
-            if reserved.is_ok() || Instant::now() >= deadline || store.is_draining() {
-                self.entries = reserved?;
-                return Ok(());
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
+        self.entries = tokio::select! {
+            biased;
+            reserved = store.budget().reserve_stream_buffer(bytes) => reserved?,
+            () = store.draining() => store.budget().reserve_buffer(bytes)?,
+        };
+        Ok(())
     }
 
     /// The reservation that must last until the latest chunk is sent.

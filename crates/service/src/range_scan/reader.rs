@@ -181,7 +181,6 @@ impl RangeReader {
                 ControlFlow::Continue(scan) => scan,
             };
             self.permitted_request(caller, &scan, is_page)?;
-            self.admit(&scan)?;
             let range_reader = Arc::clone(self);
             let caller = caller.clone();
             let read = Box::pin(self.store.queue(scan.work_kind(), move || {
@@ -227,7 +226,6 @@ impl RangeReader {
                 };
             }
         }
-        self.admit(&scan)?;
         self.read_snapshot_in_job(scan.work_kind(), scan, local)
             .await
     }
@@ -253,14 +251,6 @@ impl RangeReader {
                 Ok(ControlFlow::Continue(scan))
             }
         }))
-    }
-
-    /// Fails if a flood refuses this long range. Check permissions first, because a client retries this error.
-    fn admit<S: Sink>(&self, scan: &RangeScan<S>) -> Result<()> {
-        if scan.yields_to_flood() {
-            self.store.pool().admit_read()?;
-        }
-        Ok(())
     }
 
     /// The caller has checked permissions, and has frozen the time.
@@ -307,7 +297,6 @@ impl RangeReader {
             ControlFlow::Break(scan) => return Ok(scan),
             ControlFlow::Continue(scan) => scan,
         };
-        self.admit(&scan)?;
         let caller = caller.clone();
         // A scan judges expiry by the time at which it is opened, so that must not wait in the queue.
         let open = move || {

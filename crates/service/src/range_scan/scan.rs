@@ -20,6 +20,7 @@ use firn_store::Store;
 use firn_store::budget::UNCOUNTED_BUFFER_BYTES;
 use firn_store::error::Result;
 use firn_store::fingerprint::{EntryHash, Fingerprint};
+use firn_store::line::Class;
 use firn_store::permit::Permit;
 use firn_store::pool::{SMALL_WORK_NANOS, WorkKind, nanos_of_bytes, spend};
 use firn_store::range::{Bounds, EntryRef, Range, RangeIter, end_after, span_of};
@@ -49,10 +50,6 @@ pub trait Sink: Clone + Send + 'static {
     /// Whether the entries count against the budget. A task of the server must not fail because of clients.
     fn is_for_client(&self) -> bool {
         true
-    }
-    /// Whether a flood may refuse the scan. Its client must know to try again.
-    fn may_be_refused(&self) -> bool {
-        self.is_for_client()
     }
     /// Whether a large collection may come as several entries, one for each of its parts. Only for streams.
     fn takes_parts(&self) -> bool {
@@ -529,14 +526,29 @@ impl<S: Sink> RangeScan<S> {
         };
     }
 
+    /// Ranges with a similar limit share a lane.
+    pub(super) fn class(&self) -> Class {
+        let name = if self.query.count_only {
+            "count"
+        } else {
+            "range"
+        };
+        Class::sized(name, self.query.limit.unwrap_or(u64::MAX))
+    }
+
     /// A task of the server must not be refused, nor a stream that has sent entries.
     pub(super) fn work_kind(&self) -> WorkKind {
+        /// A longer stream gets a lane of its own, so that it cannot keep new streams from beginning.
+        const LONG_STREAM_BYTES: u64 = 8 << 20;
+        let sent_bytes = self.query.max_bytes.unwrap_or(u64::MAX) - self.bytes_left;
         let has_sent_entries =
             self.count > 0 && self.sink.waiting_bytes() == 0 && !self.query.count_only;
         if self.sink.is_for_client() && !has_sent_entries {
-            WorkKind::Read
+            WorkKind::Read(self.class())
+        } else if has_sent_entries && sent_bytes < LONG_STREAM_BYTES {
+            WorkKind::Continue(self.class())
         } else {
-            WorkKind::Other
+            WorkKind::Other(Class::named("long scan"))
         }
     }
 

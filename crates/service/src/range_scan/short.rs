@@ -2,33 +2,17 @@
 //!
 //! A range that turns out to be longer starts again there, so it holds no memory while it waits. So does one that
 //! fails: the full scan reports the error, after the entries before it.
-//!
-//! In a flood of long ranges, those first attempts alone would occupy the CPUs. So they then end sooner.
 
 use firn_api::code::Code;
 use firn_store::error::Result;
-use firn_store::pool::{ENTRY_NANOS, Obstacle, SMALL_WORK_NANOS, spend, try_inline, within_budget};
+use firn_store::pool::{Obstacle, try_inline, within_budget};
 
 use crate::range_scan::scan::{RangeScan, Sink, Source};
 
-/// A range with a higher limit, or with none, may be long.
-const MAX_SHORT_LIMIT: u64 = (SMALL_WORK_NANOS / ENTRY_NANOS) as u64;
-/// The budget of such a range in a flood: about 40 small entries.
-const FLOOD_NANOS: usize = SMALL_WORK_NANOS / 8;
-
 impl<S: Sink> RangeScan<S> {
-    /// Whether a flood cuts the attempts short, and may refuse the scan. A later page is part of work that has begun.
-    pub(super) fn yields_to_flood(&self) -> bool {
-        let may_be_long = self.query.limit.is_none_or(|limit| limit > MAX_SHORT_LIMIT);
-        may_be_long && self.query.cursor.is_none() && self.sink.may_be_refused()
-    }
-
     /// Reads under the caller's budget. Returns whether the range has ended.
     fn attempt(&mut self, open: impl FnOnce(&Self) -> Result<Source>) -> bool {
-        if self.yields_to_flood() && self.store.pool().is_flooded() {
-            // Nothing is spent yet, so this fits.
-            let _ = spend(SMALL_WORK_NANOS - FLOOD_NANOS);
-        }
+        self.store.pool().shorten_attempt(self.class());
         let is_done = open(self).and_then(|source| self.read_whole(source));
         is_done.unwrap_or(false)
     }

@@ -21,6 +21,7 @@ use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::idempotency::IdempotencyKey;
 use firn_store::limits::{self, check_reply_bytes};
+use firn_store::line::Class;
 use firn_store::pool::{ENTRY_NANOS, LOOKUP_NANOS, nanos_of_bytes, spend, try_inline};
 use firn_store::store::overdue::{FirstDeadline, MAX_EXPIRY_WAIT};
 
@@ -133,7 +134,7 @@ impl Service {
             let work = move |_: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
                 read_content(db, ns, &key, first)
             };
-            let read = self.read_consistently(namespace, consistency, work);
+            let read = self.read_consistently(namespace, consistency, 1, work);
             let entry = read.await;
             if !self.store().is_sharded() {
                 return entry;
@@ -176,7 +177,7 @@ impl Service {
                         core.multi_get_now(db, ns, &read, first)
                     })
                 };
-                let read = self.read_consistently(namespace, consistency, work);
+                let read = self.read_consistently(namespace, consistency, keys.len(), work);
                 let entries = read.await;
                 if !self.store().is_sharded() {
                     break 'read entries?;
@@ -252,6 +253,7 @@ impl Service {
         &self,
         namespace: &str,
         consistency: Consistency,
+        key_count: usize,
         work: F,
     ) -> Result<T>
     where
@@ -277,7 +279,11 @@ impl Service {
                     let namespace = point.namespace.clone();
                     let work = work.clone();
                     let read = Arc::new(move || Ok(work(&core, &db, &namespace)));
-                    self.store().pool().continue_read(obstacle, read).await?
+                    let class = Class::sized("keys", key_count as u64);
+                    self.store()
+                        .pool()
+                        .continue_read(class, obstacle, read)
+                        .await?
                 }
             };
             if !has_waited && let Some(time) = self.store().overdue_at(deadline_ms, consistency) {

@@ -314,6 +314,21 @@ impl Core {
             .await
     }
 
+    /// Like [`Core::inline_or_blocking`], for the first step of a request, which may still be refused as overloaded.
+    pub async fn parse<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        parse: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        if bytes <= INLINE_WRITE_BYTES {
+            return parse(self);
+        }
+        let core = self.clone();
+        self.store()
+            .queue(WorkKind::Parse(bytes), move || parse(&core))
+            .await
+    }
+
     /// Runs `read` inline if its data is in memory, and on the blocking pool otherwise. It may run twice.
     ///
     /// # Errors

@@ -75,6 +75,7 @@ pub(super) fn downcast<T: 'static>(value: AnyValue) -> Result<T> {
     }
 }
 
+/// Senders recognize this error by its text, so that must not change.
 pub(super) fn unknown_call() -> Error {
     let detail =
         "a node of another shard runs a build that does not know this request; upgrade all shards";

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! request   version u8 (1) | kind u8 | the call | the sender's shard u16
+//!         | version u8 (1) | 190 u8 | the client's user | optional milliseconds until its deadline | request
 //! response  version u8 (1) | leader: optional node ID | its address, if it is another node | the shard's last version
 //!           | result: the reply, or an error
 //! ```
@@ -18,6 +19,8 @@ use firn_replica::wire::{Reader, Wire};
 use firn_store::error::Result;
 
 const VERSION: u8 = 1;
+/// The start of a request that names its client.
+pub(crate) const WITH_CLIENT: [u8; 2] = [VERSION, kind::WITH_CLIENT];
 /// Most messages are no longer than this.
 const USUAL_BYTES: usize = 120;
 
@@ -112,6 +115,9 @@ pub mod kind {
 
     /// Reserves keys for a client's transaction.
     pub const RESERVE: u8 = 180;
+
+    /// Wraps another request.
+    pub(super) const WITH_CLIENT: u8 = 190;
 
     // The balancer: 140 to 149.
     pub(crate) const SURVEY: u8 = 140;

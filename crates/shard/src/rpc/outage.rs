@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_replica::cancellation::Cancellation;
 use firn_replica::shard::ShardId;
 use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
@@ -67,6 +68,14 @@ impl Rpc {
     pub(crate) fn outage_of(&self, shard: ShardId) -> Option<Duration> {
         self.down_time(shard)
             .filter(|time| *time >= self.members.request_timeout())
+    }
+
+    /// Whether the running request should stop waiting for a shard, because other requests need the memory of its
+    /// connection. An election takes far less than a quarter of the request timeout, so it still fails no request.
+    pub(super) fn must_make_way(&self, shard: ShardId) -> bool {
+        let is_down = self.down_time(shard) >= Some(self.members.request_timeout() / 4);
+        let is_memory_short = self.store.budget().connections().requests.waiting() > 0;
+        is_down && is_memory_short && Cancellation::current().connection().is_some()
     }
 
     /// Whether any shard of the store has been down for longer than a request waits.

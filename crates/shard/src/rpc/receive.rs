@@ -7,10 +7,13 @@ use firn_api::code::Code;
 use firn_engine::SeqNo;
 use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
+use firn_store::line::RemoteClient;
 
 use crate::rpc::Rpc;
 use crate::rpc::erased::{AnyValue, Properties, unknown_call};
-use crate::rpc::message::{Header, Serve, decode_response, encode_response, kind, split_request};
+use crate::rpc::message::{
+    Header, Serve, WITH_CLIENT, decode_response, encode_response, kind, split_request,
+};
 
 impl Rpc {
     /// Has `server` serve the calls of type `C`, for as long as it exists.
@@ -24,7 +27,8 @@ impl Rpc {
     /// Serves a call from another node of the store. `None` means that its outcome is unknown.
     pub fn handle_shard_call(&self, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
-            let answer = self.answer_call(&request).await;
+            let (client, request) = RemoteClient::unwrap(&WITH_CLIENT, &request);
+            let answer = client.scope(self.answer_call(request)).await;
             answer
                 .unwrap_or_else(|refusal| self.encode_error(refusal))
                 .map(Bytes::from)

@@ -11,12 +11,13 @@ use firn_replica::transport::BoxFuture;
 use firn_replica::transport::TransportError;
 use firn_store::backoff::Backoff;
 use firn_store::error::{Error, Result, client_left};
+use firn_store::line::RemoteClient;
 use tokio::time::{Instant, sleep};
 
 use crate::members::list::{ShardMember, unavailable};
 use crate::rpc::Rpc;
-use crate::rpc::erased::{AnyCall, AnyValue, downcast};
-use crate::rpc::message::{Call, Header, encode_request, kind, split_response};
+use crate::rpc::erased::{AnyCall, AnyValue, downcast, unknown_call};
+use crate::rpc::message::{Call, Header, WITH_CLIENT, encode_request, kind, split_response};
 use crate::rpc::outage::LeaderCall;
 use crate::rpc::transport::{ShardPeer, ShardTransport};
 
@@ -128,8 +129,15 @@ impl Rpc {
                 return Err(error);
             }
             let delay = backoff.next_delay();
-            if self.store.clock().monotonic() + delay >= deadline || self.store.is_draining() {
-                let error = unavailable(shard, &error.detail);
+            let is_late = self.store.clock().monotonic() + delay >= deadline;
+            let must_make_way = self.must_make_way(shard);
+            if is_late || self.store.is_draining() || must_make_way {
+                let mut cause = error.detail;
+                if must_make_way {
+                    cause +=
+                        "; the request has stopped waiting, because other requests need its memory";
+                }
+                let error = unavailable(shard, &cause);
                 return Err(if may_have_changed {
                     error.after_commit()
                 } else {
@@ -235,8 +243,12 @@ impl Rpc {
                 return Err(not_served("this node is still starting".into()));
             };
             self.store.backend.wait_thawed().await;
+            let mut request = call.encode(identity.shard);
+            let client = self.client_for(peer.shard);
+            if let Some(client) = client {
+                request = client.wrap(&WITH_CLIENT, &request);
+            }
             // Wait longer than the receiver, whose own timeout yields a more exact error.
-            let request = call.encode(identity.shard).into();
             let timeout = self.members.request_timeout() * 3 / 2;
             let unknown = |cause: &dyn std::fmt::Display| {
                 let shard = peer.shard;
@@ -251,7 +263,7 @@ impl Rpc {
             };
             let response = tokio::select! {
                 biased;
-                response = transport.call(identity, peer, request, timeout) => response,
+                response = transport.call(identity, peer, request.into(), timeout) => response,
                 () = replaced, if may_give_up => Err(TransportError::Timeout),
             };
             let (header, result) = match response {
@@ -267,6 +279,11 @@ impl Rpc {
                 }
                 Err(error) => (None, Err(unknown(&error))),
             };
+            if client.is_some() && result.as_ref().is_err_and(|error| *error == unknown_call()) {
+                let until = self.store.clock().monotonic() + RemoteClient::UNSUPPORTED_PERIOD;
+                self.link(peer.shard, |link| link.lacks_clients_until = until);
+                return self.send_to_node(peer, call, may_give_up).await;
+            }
             let result = result.map_err(|error| match error.code {
                 Code::ShuttingDown => not_served(format!("node {} is shutting down", peer.node)),
                 _ => error,
@@ -281,6 +298,14 @@ impl Rpc {
             self.update_link(peer, header, has_failed);
             result
         })
+    }
+
+    /// The client of the running request, if a call to this shard should name it.
+    fn client_for(&self, shard: ShardId) -> Option<RemoteClient> {
+        let client = RemoteClient::current()?;
+        let is_supported =
+            self.store.clock().monotonic() >= self.link(shard, |link| link.lacks_clients_until);
+        is_supported.then_some(client)
     }
 
     /// Waits until a node is silent and another one leads its shard. That one gets the next call.

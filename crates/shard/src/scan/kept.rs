@@ -9,6 +9,7 @@ use firn_replica::shard::{ShardView, Span, TxnId};
 use firn_replica::wire_struct;
 use firn_store::backend::{Consistency, find_namespace, read_error};
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
+use firn_store::line::Class;
 use firn_store::store::overdue::ReadTime;
 
 use crate::members::list::ShardInfo;
@@ -48,18 +49,21 @@ impl Scanner {
             keys_only: true,
             ..span.scan_options()
         };
-        let may_have_overdue_key = self.store.pool().read(move || {
-            let mut scan = db.scan(&namespace, options.clone()).map_err(read_error)?;
-            for _ in 0..MAX_PROBED_KEYS {
-                if !scan.next().map_err(read_error)? {
-                    return Ok(false);
-                }
-                if time.is_past(scan.expires_at_ms()) {
-                    break;
-                }
-            }
-            Ok(true)
-        });
+        let may_have_overdue_key =
+            self.store
+                .pool()
+                .read(Class::named("overdue keys"), move || {
+                    let mut scan = db.scan(&namespace, options.clone()).map_err(read_error)?;
+                    for _ in 0..MAX_PROBED_KEYS {
+                        if !scan.next().map_err(read_error)? {
+                            return Ok(false);
+                        }
+                        if time.is_past(scan.expires_at_ms()) {
+                            break;
+                        }
+                    }
+                    Ok(true)
+                });
         if may_have_overdue_key.await? {
             self.store.wait_for_expiry(time, max_wait).await?;
         }

@@ -23,6 +23,7 @@ use firn_store::backend::Consistency;
 use firn_store::backend::cold::{Depth, read_overlapped};
 use firn_store::error::{Error, Result};
 use firn_store::limits::check_reply_bytes;
+use firn_store::line::Class;
 use firn_store::pool::{LOOKUP_NANOS, spend};
 
 use crate::routing::owners::Retry;
@@ -292,7 +293,8 @@ impl Scanner {
         call: Arc<KeysCall>,
     ) -> Result<Option<Found>> {
         let scanner = Arc::clone(self);
-        let read = self.store.pool().read(move || {
+        let class = Class::sized("keys", call.keys.len() as u64);
+        let read = self.store.pool().read(class, move || {
             spend(call.keys.len() * LOOKUP_NANOS)?;
             let namespace = pin.namespace(&call.namespace)?;
             let depth = if call.has_values {

@@ -12,6 +12,7 @@ use firn_replica::shard::{Span, SpanMap, TxnId};
 use firn_replica::wire_struct;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
+use firn_store::line::Class;
 use firn_store::pool::WorkKind;
 use firn_store::txn::write_set::WriteSet;
 
@@ -149,7 +150,9 @@ impl Scanner {
             let query = Arc::clone(&query);
             let found = self
                 .store
-                .queue(WorkKind::Read, move || scanner.run_query(&pin, &*query))
+                .queue(WorkKind::Read(Class::named("search")), move || {
+                    scanner.run_query(&pin, &*query)
+                })
                 .await;
             found.map_err(|error| self.store.explain_closed(error))
         };

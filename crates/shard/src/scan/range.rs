@@ -128,7 +128,7 @@ impl PinReader {
                     committed: self.state.committed.clone(),
                     selection: self
                         .scan
-                        .selection(spans, self.turn.allow(shard, self.demand)),
+                        .selection(spans, self.turn.allow(shard, self.demand).await?),
                 };
                 call.selection.next_part = self.next_part.clone();
                 received.extend(match self.scanner.call_pin(pin, &call).await {
@@ -142,7 +142,7 @@ impl PinReader {
                     .is_some_and(|first| first.needs_turn(&self.turn, self.demand))
                 {
                     received.clear();
-                    self.turn.wait(shard).await?;
+                    self.turn.wait(shard, self.demand).await?;
                     continue;
                 }
             }
@@ -321,7 +321,8 @@ impl Scanner {
         let (portion, pin) = loop {
             let mut call = ReadAloneCall {
                 consistency: scan.consistency,
-                selection: scan.selection(vec![span.clone()], turn.allow(shard, scan.demand())),
+                selection: scan
+                    .selection(vec![span.clone()], turn.allow(shard, scan.demand()).await?),
             };
             let reply = match self.rpc.call_shard_node(shard, &call).await {
                 Err(error) if call.selection.falls_back(&error) => {
@@ -337,7 +338,7 @@ impl Scanner {
                 break (portion, pin);
             }
             drop((portion, pin));
-            turn.wait(shard).await?;
+            turn.wait(shard, scan.demand()).await?;
         };
         let mut state = PinnedState::default();
         state.pins.extend(pin);

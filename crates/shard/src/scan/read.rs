@@ -242,7 +242,7 @@ impl Scanner {
         selection: Selection,
     ) -> Result<Vec<Portion>> {
         let scanner = Arc::clone(self);
-        let read = self.store.pool().read(move || {
+        let read = self.store.pool().read(selection.demand.class(), move || {
             let mut overdue = Deadlines::new();
             let portions = scanner.read_spans(&pin, &committed, &selection, &mut overdue)?;
             Ok((

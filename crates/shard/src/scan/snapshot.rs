@@ -291,10 +291,9 @@ impl Scanner {
                 Data::Local(data) => {
                     let data = Arc::clone(data);
                     let scanner = Arc::clone(self);
-                    let read = self
-                        .store
-                        .pool()
-                        .read(move || scanner.read_local(&data, &span, &selection));
+                    let read = self.store.pool().read(selection.demand.class(), move || {
+                        scanner.read_local(&data, &span, &selection)
+                    });
                     read.await.map_err(|error| self.store.explain_closed(error))
                 }
                 Data::Sharded { pinned, owners } => {
@@ -366,7 +365,7 @@ impl Scanner {
         let mut call = ReadKeptCall { read };
         let mut turn = Turn::new(&self.turns, false);
         let Portion { chunk, rest } = loop {
-            call.read.selection.demand = turn.allow(shard, demand);
+            call.read.selection.demand = turn.allow(shard, demand).await?;
             let portion = self
                 .call_pin(pin, &call)
                 .await?
@@ -376,7 +375,7 @@ impl Scanner {
                 break portion;
             }
             drop(portion);
-            turn.wait(shard).await?;
+            turn.wait(shard, demand).await?;
         };
         let rest = if reverse {
             let end = rest.map_or(Some(part.start), |rest| rest.end);

@@ -9,18 +9,25 @@ use std::sync::Arc;
 use firn_kv::chunk::{Demand, EntryChunk};
 use firn_replica::shard::ShardId;
 use firn_store::error::Result;
-use firn_store::pool::unless_client_leaves;
+use firn_store::line::{Slot, Slots, Stop};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const TURNS_PER_CPU: usize = 4;
+/// So many reads may ask for their first entries, for each turn. More would queue in the connection, in no good order.
+const SHORT_READS_PER_TURN: usize = 16;
 const BYTES_WITHOUT_TURN: u64 = 32 << 10;
+
+#[derive(Clone, Debug)]
+struct ShardSlots {
+    turns: Slots,
+    short_reads: Slots,
+}
 
 /// The turns of each shard, so that a slow one holds up no other.
 #[derive(Debug)]
 pub(super) struct Turns {
     per_shard: usize,
-    free: Mutex<BTreeMap<ShardId, Arc<Semaphore>>>,
+    free: Mutex<BTreeMap<ShardId, ShardSlots>>,
 }
 
 impl Turns {
@@ -31,9 +38,12 @@ impl Turns {
         })
     }
 
-    fn of(&self, shard: ShardId) -> Arc<Semaphore> {
-        let create = || Arc::new(Semaphore::new(self.per_shard));
-        Arc::clone(self.free.lock().entry(shard).or_insert_with(create))
+    fn of(&self, shard: ShardId) -> ShardSlots {
+        let create = || ShardSlots {
+            turns: Slots::new(self.per_shard),
+            short_reads: Slots::new(SHORT_READS_PER_TURN * self.per_shard),
+        };
+        self.free.lock().entry(shard).or_insert_with(create).clone()
     }
 }
 
@@ -42,7 +52,8 @@ pub(super) struct Turn {
     turns: Arc<Turns>,
     /// A transaction may hold locks, so it does not wait.
     is_exempt: bool,
-    held: Option<(ShardId, OwnedSemaphorePermit)>,
+    held: Option<(ShardId, Slot)>,
+    short_read: Option<Slot>,
 }
 
 impl Turn {
@@ -51,25 +62,28 @@ impl Turn {
             turns: Arc::clone(turns),
             is_exempt,
             held: None,
+            short_read: None,
         }
     }
 
     /// Takes a turn if one is free, and returns how much of `demand` the next call may ask for.
-    pub(super) fn allow(&mut self, shard: ShardId, demand: Demand) -> Demand {
+    pub(super) async fn allow(&mut self, shard: ShardId, demand: Demand) -> Result<Demand> {
         if self.is_exempt || matches!(self.held, Some((held, _)) if held == shard) {
-            return demand;
+            return Ok(demand);
         }
-        self.held = self
-            .turns
-            .of(shard)
-            .try_acquire_owned()
-            .ok()
-            .map(|permit| (shard, permit));
-        if self.held.is_some() {
-            demand
+        let ShardSlots { turns, short_reads } = self.turns.of(shard);
+        let class = demand.class();
+        self.release();
+        if turns.is_losing_clients(class) {
+            // Most of these reads will be refused. Their first entries alone would occupy the shard.
+            self.wait(shard, demand).await?;
+        } else if let Some(slot) = turns.try_take(class) {
+            self.held = Some((shard, slot));
         } else {
-            demand.up_to(BYTES_WITHOUT_TURN)
+            self.short_read = Some(short_reads.take(class, Stop::WhenUnwanted).await?);
+            return Ok(demand.up_to(BYTES_WITHOUT_TURN));
         }
+        Ok(demand)
     }
 
     /// Whether the last call could ask for less than `demand`, and its `chunk` does not meet that.
@@ -77,15 +91,18 @@ impl Turn {
         !self.is_exempt && self.held.is_none() && !demand.after(chunk).is_met()
     }
 
-    /// Waits for a turn, or fails when the client has left.
-    pub(super) async fn wait(&mut self, shard: ShardId) -> Result<()> {
-        let permit = unless_client_leaves(self.turns.of(shard).acquire_owned()).await?;
-        self.held = permit.ok().map(|permit| (shard, permit));
+    /// Waits for a turn. Fails if that would come too late, or the client has left.
+    pub(super) async fn wait(&mut self, shard: ShardId, demand: Demand) -> Result<()> {
+        self.release();
+        let turns = self.turns.of(shard).turns;
+        let slot = turns.take(demand.class(), Stop::WhenUnwanted).await?;
+        self.held = Some((shard, slot));
         Ok(())
     }
 
     pub(super) fn release(&mut self) {
         self.held = None;
+        self.short_read = None;
     }
 }
 
@@ -96,9 +113,9 @@ mod tests {
 
     use super::*;
 
-    fn gets_all(turn: &mut Turn, shard: ShardId) -> bool {
+    async fn gets_all(turn: &mut Turn, shard: ShardId) -> bool {
         let all = Demand::new(None, None);
-        turn.allow(shard, all);
+        turn.allow(shard, all).await.unwrap();
         !turn.has_limited(&EntryChunk::default(), all)
     }
 
@@ -106,15 +123,20 @@ mod tests {
     async fn a_busy_shard_holds_up_only_its_own_ranges_and_while_their_clients_wait() {
         let turns = Turns::new(1);
         let mut first = [(); TURNS_PER_CPU].map(|()| Turn::new(&turns, false));
-        assert!(first.iter_mut().all(|turn| gets_all(turn, 1)));
-        assert!(gets_all(&mut Turn::new(&turns, true), 1));
+        for turn in &mut first {
+            assert!(gets_all(turn, 1).await);
+        }
+        assert!(gets_all(&mut Turn::new(&turns, true), 1).await);
         let mut late = Turn::new(&turns, false);
-        assert!(!gets_all(&mut late, 1));
-        let departed = Cancellation::of_client(|| true).scope(late.wait(1)).await;
+        assert!(!gets_all(&mut late, 1).await);
+        let all = Demand::new(None, None);
+        let departed = Cancellation::of_client(|| true)
+            .scope(late.wait(1, all))
+            .await;
         assert_eq!(departed.unwrap_err().code, Code::Cancelled);
-        assert_eq!(late.wait(1).await.unwrap_err().code, Code::Overloaded);
-        assert!(gets_all(&mut first[0], 2));
-        late.wait(1).await.unwrap();
-        assert!(gets_all(&mut late, 1));
+        assert_eq!(late.wait(1, all).await.unwrap_err().code, Code::Overloaded);
+        assert!(gets_all(&mut first[0], 2).await);
+        late.wait(1, all).await.unwrap();
+        assert!(gets_all(&mut late, 1).await);
     }
 }

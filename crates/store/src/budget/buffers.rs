@@ -7,16 +7,16 @@
 //! | medium replies, streamed ranges, what stalled clients hold | three quarters | half of the limit serves |
 //! | replies to writes that fit nowhere else | all | such writes are refused beforehand |
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use firn_replica::transport::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, timeout};
+use tokio::time::sleep;
 
 use super::Budget;
 use crate::error::Result;
+use crate::line::{Class, Stop};
 
 /// A buffer up to this size is not counted, so that other clients cannot make a small request fail.
 pub const UNCOUNTED_BUFFER_BYTES: usize = 16 << 10;
@@ -24,11 +24,19 @@ pub const UNCOUNTED_BUFFER_BYTES: usize = 16 << 10;
 const LARGE_BUFFERS_BYTES: usize = 512 << 10;
 /// A reply that fits nowhere takes at most this part of the pool, so that one slow client stops no writes.
 const OVERFLOW_DIVISOR: usize = 16;
-/// How often a request that waits to be parsed looks for room.
-const PARSE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-const MAX_PARSE_WAIT: Duration = Duration::from_secs(30);
+/// How often a request that waits for memory looks for room.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Parsed items up to this size count like medium replies, so that they do not wait for large requests.
 const MAX_MEDIUM_PARSED_BYTES: usize = 512 << 10;
+
+async fn retry<T>(reserve: impl Fn() -> Option<T>) -> T {
+    loop {
+        if let Some(reserved) = reserve() {
+            return reserved;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
 
 impl Budget {
     /// The bytes of the pool that are in use.
@@ -86,18 +94,38 @@ impl Budget {
     /// Overloaded, if other requests keep the room for long.
     pub fn reserve_parsed(&self, bytes: usize) -> BoxFuture<'_, Result<OwnedSemaphorePermit>> {
         Box::pin(async move {
-            let deadline = Instant::now() + MAX_PARSE_WAIT;
-            let mut alone = pin!(Arc::clone(&self.0.large_request).acquire_owned());
-            while Instant::now() < deadline {
-                if let Some(permit) = self.try_reserve_parsed(bytes) {
-                    return Ok(permit);
-                }
-                if let Ok(permit) = timeout(PARSE_RETRY_INTERVAL, &mut alone).await {
-                    return permit.map_err(|_| self.exhausted());
-                }
+            if let Some(permit) = self.try_reserve_parsed(bytes) {
+                return Ok(permit);
             }
-            Err(self.exhausted())
+            let room = async {
+                tokio::select! {
+                    biased;
+                    permit = retry(|| self.try_reserve_parsed(bytes)) => permit,
+                    Ok(permit) = Arc::clone(&self.0.large_request).acquire_owned() => permit,
+                }
+            };
+            let class = Class::sized("parsed", bytes as u64);
+            self.0
+                .waiting_requests
+                .wait_for(class, Stop::AtDeadline, room)
+                .await
         })
+    }
+
+    /// Waits for the buffer of a stream.
+    ///
+    /// # Errors
+    /// Overloaded, if other streams keep the room for long.
+    pub fn reserve_stream_buffer(
+        &self,
+        bytes: usize,
+    ) -> BoxFuture<'_, Result<Option<OwnedSemaphorePermit>>> {
+        let room = retry(move || self.reserve_buffer(bytes).ok());
+        Box::pin(
+            self.0
+                .waiting_streams
+                .wait_for(Class::named("stream"), Stop::AtDeadline, room),
+        )
     }
 
     /// Call this before a write that may have a large reply.

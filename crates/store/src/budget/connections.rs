@@ -1,72 +1,47 @@
-//! Bounds the memory of busy connections, so that a small server can have thousands of connections.
+//! The memory of connections, so that a small server can have thousands of them.
 //!
-//! The first connections are *resident*: they keep their buffers, and never wait. Any other frees its buffers when it
-//! is idle, and waits for a *turn* when input arrives. The input stays in its socket meanwhile.
-//!
-//! An HTTP/2 connection cannot free its buffers. So more of those are resident, and the others close when idle.
-//!
-//! A connection gives its turn back if it stalls, blocks or watches, so that no client can keep others waiting.
+//! An idle connection needs a few kilobytes, and one with a request about [`CONNECTION_BYTES`]. Some connections keep
+//! their buffers between requests, which is faster. Any other frees them, and takes the memory again for each request.
+//! If there is none, the request waits in its socket. Requests of one class cannot take all of it, so writes that wait
+//! for a slow disk do not block reads.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use firn_replica::transport::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// For this much of the limit, there is one resident connection and one turn of each kind.
-const LIMIT_BYTES_PER_PLACE: usize = 64 << 10;
-const RESIDENT_HTTP2_PER_PLACE: usize = 2;
+use crate::line::Slots;
 
-/// Reads have turns of their own, so that they do not wait for a slow disk.
-#[derive(Clone, Copy, Debug)]
-pub enum TurnKind {
-    /// The request is known to only read.
-    Read,
-    /// It may write.
-    Write,
-    /// Any requests of an HTTP/2 connection.
-    Http2,
-}
+/// The buffers of a connection, and the state of a small request.
+const CONNECTION_BYTES: usize = 64 << 10;
+/// A client that neither sends nor reads for so long gives back what others may be waiting for.
+pub const MAX_STALL: Duration = Duration::from_millis(500);
 
-/// The places of resident connections, and the turns of the others.
+/// The memory of connections.
 #[derive(Debug)]
 pub struct Connections {
-    resident: Arc<Semaphore>,
-    reads: Arc<Semaphore>,
-    writes: Arc<Semaphore>,
-    resident_http2: Arc<Semaphore>,
-    http2: Arc<Semaphore>,
+    kept_buffers: Arc<Semaphore>,
+    /// For the requests of connections that keep no buffers.
+    pub requests: Slots,
+    /// For HTTP/2 connections, which free their buffers only by closing.
+    pub http2: Slots,
+    /// How many of those may stay open. The rest of their memory is for those that are opening or closing.
+    pub max_open_http2: usize,
 }
 
 impl Connections {
     pub(super) fn new(limit_bytes: usize) -> Self {
-        let count = limit_bytes / LIMIT_BYTES_PER_PLACE;
-        let places = || Arc::new(Semaphore::new(count));
+        let count = limit_bytes / CONNECTION_BYTES;
         Self {
-            resident: places(),
-            reads: places(),
-            writes: places(),
-            resident_http2: Arc::new(Semaphore::new(RESIDENT_HTTP2_PER_PLACE * count)),
-            http2: places(),
+            kept_buffers: Arc::new(Semaphore::new(count)),
+            requests: Slots::new(count + count / 4),
+            http2: Slots::new(3 * count),
+            max_open_http2: 2 * count,
         }
     }
 
-    /// Makes a connection resident, if there is room.
-    pub fn try_resident(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.resident).try_acquire_owned().ok()
-    }
-
-    /// The same for an HTTP/2 connection.
-    pub fn try_resident_http2(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.resident_http2).try_acquire_owned().ok()
-    }
-
-    /// Waits for a turn, in the order of arrival. The result is always `Some`.
-    pub fn turn(&self, kind: TurnKind) -> BoxFuture<'static, Option<OwnedSemaphorePermit>> {
-        let turns = Arc::clone(match kind {
-            TurnKind::Read => &self.reads,
-            TurnKind::Write => &self.writes,
-            TurnKind::Http2 => &self.http2,
-        });
-        Box::pin(async move { turns.acquire_owned().await.ok() })
+    /// The right of a connection to keep its buffers, if there is room.
+    pub fn try_keep_buffers(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.kept_buffers).try_acquire_owned().ok()
     }
 }

@@ -6,14 +6,14 @@
 //!
 //! The server's own work, such as probes and background tasks, never waits there: see [`Pool::run`].
 
-mod flood;
-mod policy;
+mod cpus;
 mod queue;
-mod request;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_io::exec::{Executor, Priority};
@@ -23,16 +23,18 @@ use firn_io::work::{self, Limit};
 use firn_replica::task_report::TaskReporter;
 use firn_replica::tasks;
 use firn_replica::transport::BoxFuture;
-use queue::Queue;
-pub use queue::{QueueStats, WorkKind, has_used_slice};
-pub use request::unless_client_leaves;
-use request::{AnyValue, AnyWork};
-use tokio::sync::{Semaphore, watch};
+use queue::{AnyValue, AnyWork, Queue};
+pub use queue::{QueueStats, has_used_slice};
+use tokio::sync::watch;
 
-use crate::error::{Error, RETRY_LATER_MS, Result};
+use crate::error::{Error, Result};
+use crate::line::{Class, Refusal, Request, Slots, Stop};
 
 /// The work that a read may do outside the queue: about 300 small entries, or 200 kB.
 pub const SMALL_WORK_NANOS: usize = 100_000;
+/// A read cannot know beforehand that it is large. While its class loses many clients, it finds out within this part
+/// of its budget: about 40 entries. Otherwise the attempts of abandoned reads would use up the CPUs.
+const OVERLOAD_DIVISOR: usize = 8;
 /// Reading one entry of a scan and encoding it, apart from its bytes.
 pub const ENTRY_NANOS: usize = 250;
 /// Looking up one key.
@@ -41,7 +43,42 @@ pub const LOOKUP_NANOS: usize = 500;
 /// Further [small](WorkKind::Small) jobs wait for a thread.
 const MAX_SMALL_JOBS: usize = 384;
 /// With this many threads, the jobs of requests leave some for [`Pool::run`].
-pub const THREADS: usize = MAX_SMALL_JOBS + policy::MAX_BEGUN + 128;
+pub const THREADS: usize = (MAX_SMALL_JOBS + cpus::MAX_BEGUN) * 3 / 2;
+
+/// How a job enters the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WorkKind {
+    /// Is small, but may wait for the disk. It starts at once, and joins the queue only if it uses up a slice.
+    Small,
+    /// Parses a body of this many bytes. It is refused if it cannot begin in time.
+    Parse(usize),
+    /// Holds latches, or the memory of a write.
+    Write,
+    /// Has no effect, so it stops when nobody waits for it.
+    Read(Class),
+    /// Waits like a read, but always runs to its end.
+    Other(Class),
+    /// Like `Other`, for a later step of a read. It goes before the reads that have not begun.
+    Continue(Class),
+}
+
+impl WorkKind {
+    fn request(self) -> Request {
+        let mut request = match self {
+            Self::Small => Request::current(Class::named("small"), Stop::Never),
+            Self::Parse(bytes) => {
+                Request::current(Class::sized("parse", bytes as u64), Stop::AtDeadline)
+            }
+            Self::Write => Request::current(Class::named("write"), Stop::Never),
+            Self::Read(class) => Request::current(class, Stop::WhenUnwanted),
+            Self::Other(class) | Self::Continue(class) => Request::current(class, Stop::Never),
+        };
+        request.continues = matches!(self, Self::Continue(_));
+        // Small work may hold latches too.
+        request.is_write = matches!(self, Self::Small | Self::Parse(_) | Self::Write);
+        request
+    }
+}
 
 /// The work of copying and encoding this many bytes.
 pub const fn nanos_of_bytes(bytes: usize) -> usize {
@@ -57,7 +94,7 @@ pub fn spend(nanos: usize) -> Result<()> {
     if work::spend(nanos) {
         Ok(())
     } else {
-        Err(request::stopped())
+        Err(Refusal::ClientLeft(Duration::ZERO).into())
     }
 }
 
@@ -97,7 +134,7 @@ pub type Read<T> = Arc<dyn Fn() -> Result<T> + Send + Sync>;
 pub struct Pool {
     threads: Arc<dyn Executor>,
     queue: Arc<Queue>,
-    small_jobs: Arc<Semaphore>,
+    small_jobs: Slots,
     is_draining: watch::Sender<bool>,
     /// Limits the large values that jobs read at once.
     pub(crate) gate: ReadGate,
@@ -109,7 +146,7 @@ impl Pool {
     pub(crate) fn new(threads: Arc<dyn Executor>, gate: ReadGate) -> Self {
         Self {
             queue: Queue::new(Arc::clone(&threads)),
-            small_jobs: Arc::new(Semaphore::new(MAX_SMALL_JOBS)),
+            small_jobs: Slots::new(MAX_SMALL_JOBS),
             threads,
             gate,
             is_draining: watch::Sender::new(false),
@@ -120,18 +157,20 @@ impl Pool {
     /// Runs the read of a request: inline, on a thread of its own, or in the queue. It may start three times.
     pub async fn read<T: Send + 'static>(
         &self,
+        class: Class,
         read: impl Fn() -> Result<T> + Send + Sync + 'static,
     ) -> Result<T> {
         let obstacle = match try_inline(&read) {
             Ok(result) => return result,
             Err(obstacle) => obstacle,
         };
-        self.continue_read(obstacle, Arc::new(read)).await
+        self.continue_read(class, obstacle, Arc::new(read)).await
     }
 
     /// Runs a read that [`try_inline`] has stopped.
     pub fn continue_read<T: Send + 'static>(
         &self,
+        class: Class,
         obstacle: Obstacle,
         read: Read<T>,
     ) -> BoxFuture<'_, Result<T>> {
@@ -141,7 +180,7 @@ impl Pool {
             {
                 return Ok(found);
             }
-            self.queue(WorkKind::Read, move || read()).await?
+            self.queue(WorkKind::Read(class), move || read()).await?
         })
     }
 
@@ -175,40 +214,35 @@ impl Pool {
         }
         let gate = self.gate.clone();
         Box::pin(async move {
+            let request = kind.request();
+            let is_small = kind == WorkKind::Small;
             let mut thread = None;
-            if kind == WorkKind::Small {
-                thread = Arc::clone(&self.small_jobs).acquire_owned().await.ok();
+            if is_small {
+                thread = Some(self.small_jobs.take(request.class, request.stop).await?);
             }
             let work = Box::new(move || {
                 let _thread = thread;
                 gate.scope(work)
             });
-            request::run(&self.queue, kind, work)
+            self.queue
+                .run(request, is_small, work)
                 .await?
                 .ok_or_else(|| self.lost_job())
         })
     }
 
-    /// Whether so many large reads go unserved that even their attempts with [`try_inline`] starve the queue.
-    pub fn is_flooded(&self) -> bool {
-        self.queue.is_flooded()
-    }
-
-    /// Call this before a large read is queued, if its protocol can refuse it and keep the connection.
-    ///
-    /// # Errors
-    /// `overloaded` in a flood, while enough reads are waiting.
-    pub fn admit_read(&self) -> Result<()> {
-        if self.queue.admit() {
-            return Ok(());
+    /// Call this at the start of a read under the budget, which shrinks while its class loses many clients.
+    #[inline]
+    pub fn shorten_attempt(&self, class: Class) {
+        if self.queue.is_losing_clients(class) {
+            // Nothing is spent yet, so this fits.
+            let _ = work::fits_limit(SMALL_WORK_NANOS - SMALL_WORK_NANOS / OVERLOAD_DIVISOR);
         }
-        let detail = "far more large reads arrive than the server can answer: try again later, or with a limit of 100";
-        Err(Error::overloaded(detail, RETRY_LATER_MS))
     }
 
-    /// Counts a read whose client left before it reached the queue. Returns whether to drop it, because of a flood.
-    pub fn shed_abandoned_read(&self) -> bool {
-        self.queue.shed_abandoned()
+    /// [`QueueStats::abandoned`], without a lock.
+    pub fn abandoned_reads(&self) -> u64 {
+        self.queue.abandoned.load(Ordering::Relaxed)
     }
 
     /// The state of the queue.

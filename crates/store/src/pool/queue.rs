@@ -1,30 +1,34 @@
-//! The work queue: runs jobs on threads, as the [policy](super::policy) says.
+//! The work queue: runs jobs on threads, one for each [CPU](super::cpus) at a time.
 //!
-//! A job gets a thread when it first gets a place. At the end of each slice it asks for a place again, and sleeps until
-//! it has one. The queue has no thread of its own: whoever frees a place, or waits for one, passes it on.
+//! A job gets a thread when it first gets a CPU. At the end of each slice it asks for a CPU again, and sleeps until it
+//! has one. The queue has no thread of its own: whoever frees a CPU, or waits for one, passes it on.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
-use firn_io::exec::{Executor, Job, Priority};
+use firn_io::exec::{Executor, Priority};
 use firn_io::work::{self, Scheduler};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::flood::Flood;
-use super::policy::{Candidate, JobId, LEASE, Policy};
+use super::cpus::{Cpus, LEASE};
+use crate::error::Result;
+use crate::line::{Class, Id, Refusal, Request, Stop, too_late};
 
-/// A job offers its place after this time.
+/// A job offers its CPU after this time.
 const SLICE: Duration = Duration::from_millis(1);
-/// After this long without a place, a job runs up to its next checkpoint, to notice its timeout or a `SCRIPT KILL`.
+/// After this long without a CPU, a job runs up to its next checkpoint, to notice its timeout or a `SCRIPT KILL`.
 const MAX_LEASES_ASLEEP: usize = 20;
-/// In a flood, new reads are refused while the queue is this long.
-const MAX_FLOOD_DELAY: Duration = Duration::from_millis(100);
+
+pub(super) type AnyValue = Box<dyn Any + Send>;
+pub(super) type AnyWork = Box<dyn FnOnce() -> AnyValue + Send>;
 
 thread_local! {
     static HAS_USED_SLICE: Cell<bool> = const { Cell::new(false) };
@@ -36,40 +40,28 @@ pub fn has_used_slice() -> bool {
     HAS_USED_SLICE.get()
 }
 
-/// How a job enters the queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WorkKind {
-    /// Is small, but may wait for the disk. It starts at once, and joins the queue only if it uses up a slice.
-    Small,
-    /// Holds latches, or the memory of a write. It goes ahead of other jobs of its size.
-    Write,
-    /// Has no effect, so it stops when nobody waits for it.
-    Read,
-    /// Waits like a read, but always runs to its end.
-    Other,
-}
-
-impl WorkKind {
-    /// Small work may hold latches too.
-    fn is_write(self) -> bool {
-        matches!(self, Self::Write | Self::Small)
-    }
-}
-
 /// What a job shares with the request that waits for it.
-#[derive(Debug)]
-pub(super) struct JobState {
-    id: JobId,
-    kind: WorkKind,
-    pub(super) has_begun: AtomicBool,
-    is_abandoned: AtomicBool,
-    /// Whether the request still waits for the result. Changes under the lock of the policy.
+struct JobState {
+    request: Request,
+    has_begun: AtomicBool,
+    /// Whether the request still waits for the result. Changes under the lock of the CPUs.
     is_awaited: AtomicBool,
 }
 
+/// A job that has not begun.
+struct Job {
+    /// Set once it has a CPU.
+    id: Option<Id>,
+    state: Arc<JobState>,
+    work: AnyWork,
+    /// Refused work goes back to its request. Whoever refuses it may hold locks, and so must not drop it.
+    reply: oneshot::Sender<Result<AnyValue, (Refusal, AnyWork)>>,
+    /// A job may block on a future, also if its thread does not belong to the runtime.
+    runtime: Handle,
+}
+
 enum Waker {
-    /// A job may need the runtime of its request.
-    Start(Arc<JobState>, Job, Handle),
+    Start(Job),
     /// Dropping it wakes the job.
     Resume(SyncSender<()>),
 }
@@ -87,11 +79,10 @@ pub struct QueueStats {
 
 pub(super) struct Queue {
     threads: Arc<dyn Executor>,
-    policy: Mutex<Policy<Waker>>,
-    flood: Mutex<Flood>,
-    created: Instant,
-    last_id: AtomicU64,
-    abandoned: AtomicU64,
+    cpus: Mutex<Cpus<Waker>>,
+    /// The length of the line at the last dispatch.
+    waiting: AtomicUsize,
+    pub(super) abandoned: AtomicU64,
 }
 
 impl std::fmt::Debug for Queue {
@@ -103,143 +94,202 @@ impl std::fmt::Debug for Queue {
 impl Queue {
     pub(super) fn new(threads: Arc<dyn Executor>) -> Arc<Self> {
         Arc::new(Self {
-            policy: Mutex::new(Policy::new(threads.threads())),
-            flood: Mutex::new(Flood::new(threads.threads())),
+            cpus: Mutex::new(Cpus::new(threads.threads())),
             threads,
-            created: Instant::now(),
-            last_id: AtomicU64::new(0),
+            waiting: AtomicUsize::new(0),
             abandoned: AtomicU64::new(0),
         })
     }
 
-    pub(super) fn now(&self) -> Duration {
-        self.created.elapsed()
+    fn waiting(&self) -> usize {
+        self.waiting.load(Ordering::Relaxed)
     }
 
-    pub(super) fn is_flooded(&self) -> bool {
-        let now = self.now();
-        self.flood.lock().is_active(now)
-    }
-
-    /// Whether a new read may wait here. Counts it if not.
-    pub(super) fn admit(&self) -> bool {
-        let now = self.now();
-        if !self.is_flooded() || self.policy.lock().delay_to_begin(now) < MAX_FLOOD_DELAY {
-            return true;
-        }
-        self.flood.lock().record_unserved(now);
-        false
+    pub(super) fn is_losing_clients(&self, class: Class) -> bool {
+        self.waiting() > 0
+            && self
+                .cpus
+                .lock()
+                .line
+                .is_losing_clients(&Request::current(class, Stop::Never))
     }
 
     pub(super) fn stats(&self) -> QueueStats {
-        let policy = self.policy.lock();
+        let line = &self.cpus.lock().line;
         QueueStats {
-            waiting: policy.waiting(),
-            delay: policy.delay(self.now()),
+            waiting: line.waiting(),
+            delay: line.delay(Instant::now()),
             abandoned: self.abandoned.load(Ordering::Relaxed),
         }
     }
 
-    pub(super) fn submit(self: &Arc<Self>, kind: WorkKind, job: Job) -> Arc<JobState> {
+    /// Runs `work` as a job. A small one starts at once. Returns `None` after a panic, or in a shutdown.
+    pub(super) async fn run(
+        self: &Arc<Self>,
+        request: Request,
+        is_small: bool,
+        work: AnyWork,
+    ) -> Result<Option<AnyValue>> {
         let state = Arc::new(JobState {
-            id: self.last_id.fetch_add(1, Ordering::Relaxed),
-            kind,
+            request,
             has_begun: AtomicBool::new(false),
-            is_abandoned: AtomicBool::new(false),
             is_awaited: AtomicBool::new(true),
         });
-        if kind == WorkKind::Small {
-            self.start(Arc::clone(&state), job);
-        } else {
-            let waker = Waker::Start(Arc::clone(&state), job, Handle::current());
-            self.policy.lock().submit(self.candidate(&state, waker));
+        let (reply, result) = oneshot::channel();
+        let job = Job {
+            id: None,
+            state: Arc::clone(&state),
+            work,
+            reply,
+            runtime: Handle::current(),
+        };
+        if is_small {
+            self.start(job);
+            return Ok(result.await.ok().and_then(Result::ok));
+        }
+        let joined = self
+            .cpus
+            .lock()
+            .line
+            .join(&state.request, Waker::Start(job));
+        let mut awaited = Awaited {
+            queue: self,
+            state: &state,
+            id: joined.map_err(|_| too_late())?,
+            outcome: None,
+        };
+        self.dispatch();
+        // Somebody must notice the end of a lease. In a long line, those further ahead do that.
+        let delay = LEASE * self.waiting().max(1) as u32;
+        let check = |now| {
             self.dispatch();
+            self.refusal_of(&state, now)
+        };
+        let result = match state.request.wait(result, delay, check).await {
+            Ok(Ok(Ok(value))) => Ok(Some(value)),
+            Ok(Ok(Err((refusal, _)))) | Err(refusal) => Err(refusal),
+            Ok(Err(_)) => Ok(None),
+        };
+        awaited.outcome = Some(result.as_ref().map(drop).map_err(|refusal| *refusal));
+        Ok(result?)
+    }
+
+    /// A job is stopped only if that helps another.
+    fn refusal_of(&self, state: &JobState, now: Instant) -> Option<Refusal> {
+        if self.waiting() == 0 {
+            return None;
         }
         state
+            .request
+            .refusal(now, state.has_begun.load(Ordering::Relaxed))
     }
 
-    fn candidate(&self, state: &JobState, waker: Waker) -> Candidate<Waker> {
-        Candidate {
-            id: state.id,
-            is_write: state.kind.is_write(),
-            since: self.now(),
-            waker,
+    /// Gives away all free CPUs, and those whose lease has ended.
+    fn dispatch(self: &Arc<Self>) {
+        while let Some(job) = self.next_job() {
+            self.start(job);
         }
     }
 
-    /// Counts a read that was abandoned before it was submitted. Returns whether to drop it.
-    pub(super) fn shed_abandoned(&self) -> bool {
-        self.record_departure();
-        let is_shed = self.is_flooded();
-        if is_shed {
-            self.abandoned.fetch_add(1, Ordering::Relaxed);
-        }
-        is_shed
-    }
-
-    fn record_departure(&self) {
-        let now = self.now();
-        self.policy.lock().record_departure(now);
-        self.flood.lock().record_unserved(now);
-    }
-
-    /// Stops a read: at once if it waits, and otherwise at its next checkpoint.
-    pub(super) fn abandon(&self, state: &JobState) {
-        self.abandoned.fetch_add(1, Ordering::Relaxed);
-        state.is_abandoned.store(true, Ordering::Relaxed);
-        self.record_departure();
-        // Dropping the waker drops the job, or wakes it. That must happen outside the lock.
-        let waker = self.policy.lock().withdraw(state.id);
-        drop(waker);
-    }
-
-    /// Records that a request no longer waits for its job.
-    pub(super) fn collect(self: &Arc<Self>, state: &JobState) {
-        if state.kind.is_write() {
-            return;
-        }
-        let mut policy = self.policy.lock();
-        state.is_awaited.store(false, Ordering::Relaxed);
-        policy.collect_result(state.id);
-        drop(policy);
-        self.dispatch();
-    }
-
-    /// Gives away all free places, and those whose lease has ended.
-    pub(super) fn dispatch(self: &Arc<Self>) {
+    /// Gives away CPUs until one goes to a job that needs a thread.
+    fn next_job(&self) -> Option<Job> {
         loop {
-            let next = self.policy.lock().next(self.now());
-            match next {
-                None => return,
-                Some(Waker::Resume(sender)) => drop(sender),
-                Some(Waker::Start(state, job, runtime)) => {
-                    let _entered = runtime.enter();
-                    self.start(state, job);
+            let now = Instant::now();
+            let mut cpus = self.cpus.lock();
+            let next = cpus.next(now);
+            self.waiting.store(cpus.line.waiting(), Ordering::Relaxed);
+            drop(cpus);
+            match next? {
+                (_, Waker::Resume(sender)) => drop(sender),
+                (id, Waker::Start(job)) => {
+                    let Some(refusal) = self.refusal_of(&job.state, now) else {
+                        job.state.has_begun.store(true, Ordering::Relaxed);
+                        return Some(Job {
+                            id: Some(id),
+                            ..job
+                        });
+                    };
+                    self.refuse(job, id, refusal);
                 }
             }
         }
     }
 
-    fn start(self: &Arc<Self>, state: Arc<JobState>, job: Job) {
-        state.has_begun.store(true, Ordering::Relaxed);
+    fn refuse(&self, job: Job, id: Id, refusal: Refusal) {
+        let mut cpus = self.cpus.lock();
+        cpus.release(id);
+        cpus.line.leave(id, Some(refusal), Instant::now());
+        drop(cpus);
+        let _ = job.reply.send(Err((refusal, job.work)));
+    }
+
+    fn start(self: &Arc<Self>, mut job: Job) {
         let queue = Arc::clone(self);
-        let runtime = Handle::try_current();
+        let runtime = job.runtime.clone();
         let run = move || {
-            // A job may block on a future, also if its thread does not belong to the runtime.
-            let _entered = runtime.as_ref().map(Handle::enter);
-            let running = Running {
-                has_place: Cell::new(state.kind != WorkKind::Small),
-                paused: Cell::default(),
-                used: Cell::default(),
-                slice: Cell::default(),
-                counted_until: Cell::new(queue.now()),
-                queue,
-                state,
-            };
-            HAS_USED_SLICE.set(false);
-            work::scheduled(Rc::new(running), job);
+            while let Some(next) = queue.execute(job) {
+                job = next;
+            }
         };
+        let _entered = runtime.enter();
         self.threads.submit(Priority::High, Box::new(run));
+    }
+
+    /// Runs a job on this thread. Returns the job that gets its CPU, which saves waking another thread.
+    fn execute(self: &Arc<Self>, job: Job) -> Option<Job> {
+        let _entered = job.runtime.enter();
+        let running = Running {
+            queue: Arc::clone(self),
+            state: job.state,
+            id: Cell::new(job.id),
+            has_cpu: Cell::new(job.id.is_some()),
+            paused: Cell::default(),
+            used: Cell::default(),
+            slice: Cell::default(),
+            counted_until: Cell::new(Instant::now()),
+        };
+        HAS_USED_SLICE.set(false);
+        let mut value = None;
+        work::scheduled(Rc::new(running), || value = Some((job.work)()));
+        let was_in_line = job.id.is_some() || has_used_slice();
+        let next = if was_in_line { self.next_job() } else { None };
+        if let Some(value) = value {
+            // The request may have been dropped.
+            let _ = job.reply.send(Ok(value));
+        }
+        next
+    }
+}
+
+/// Tells the queue when a request stops waiting for its job.
+struct Awaited<'a> {
+    queue: &'a Arc<Queue>,
+    state: &'a JobState,
+    id: Id,
+    /// `None` if the request was dropped, as when a client resets its HTTP/2 stream.
+    outcome: Option<Result<(), Refusal>>,
+}
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        let request = &self.state.request;
+        let refusal = match self.outcome {
+            Some(outcome) => outcome.err(),
+            None if request.stop == Stop::WhenUnwanted => Some(request.client_left(now)),
+            None => None,
+        };
+        if matches!(refusal, Some(Refusal::ClientLeft(_))) {
+            self.queue.abandoned.fetch_add(1, Ordering::Relaxed);
+        }
+        let mut cpus = self.queue.cpus.lock();
+        self.state.is_awaited.store(false, Ordering::Relaxed);
+        cpus.collect_result(self.id);
+        let waker = refusal.and_then(|_| cpus.line.leave(self.id, refusal, now));
+        drop(cpus);
+        // That drops the job, or wakes it so that it stops. It must happen outside the lock.
+        drop(waker);
+        self.queue.dispatch();
     }
 }
 
@@ -247,48 +297,61 @@ impl Queue {
 struct Running {
     queue: Arc<Queue>,
     state: Arc<JobState>,
-    has_place: Cell<bool>,
-    /// Set while it runs although it still waits for a place.
+    /// A small job joins the line only when it has used a slice.
+    id: Cell<Option<Id>>,
+    has_cpu: Cell<bool>,
+    /// Set while it runs although it still waits for a CPU.
     paused: Cell<Option<Receiver<()>>>,
     /// The time of its earlier slices.
     used: Cell<Duration>,
     /// The time of this slice up to `counted_until`, without its waits.
     slice: Cell<Duration>,
-    counted_until: Cell<Duration>,
+    counted_until: Cell<Instant>,
 }
 
 impl Running {
-    fn count_time(&self) -> Duration {
-        let now = self.queue.now();
-        let ran = now.saturating_sub(self.counted_until.replace(now));
+    fn count_time(&self) -> Instant {
+        let now = Instant::now();
+        let ran = now - self.counted_until.replace(now);
         self.slice.update(|slice| slice + ran);
         now
     }
 
     fn is_wanted(&self) -> bool {
-        !self.state.is_abandoned.load(Ordering::Relaxed)
+        self.state.request.stop != Stop::WhenUnwanted
+            || self.state.is_awaited.load(Ordering::Relaxed)
+    }
+
+    fn end_slice(&self, cpus: &mut Cpus<Waker>, id: Id) {
+        // Beyond its lease the job has delayed nobody. It was probably blocked, or the process was paused.
+        let slice = self.slice.take().min(LEASE);
+        self.used.update(|used| used + slice);
+        self.has_cpu.set(false);
+        cpus.line.charge(id, slice);
+        cpus.release(id);
     }
 
     /// Ends the slice, and asks for another.
-    fn pause(&self) -> Receiver<()> {
+    fn pause(&self, now: Instant) -> Receiver<()> {
         let (sender, resumed) = sync_channel(0);
-        let candidate = self.queue.candidate(&self.state, Waker::Resume(sender));
-        let slice = self.slice.take();
-        self.queue
-            .policy
-            .lock()
-            .pause(candidate, self.used.get(), slice);
-        self.used.update(|used| used + slice);
-        self.has_place.set(false);
+        let waker = Waker::Resume(sender);
+        let mut cpus = self.queue.cpus.lock();
+        if let Some(id) = self.id.get() {
+            self.end_slice(&mut cpus, id);
+            cpus.line.pause(id, waker, now);
+        } else if let Ok(id) = cpus.line.join(&self.state.request, waker) {
+            self.id.set(Some(id));
+            self.end_slice(&mut cpus, id);
+        }
         HAS_USED_SLICE.set(true);
         resumed
     }
 
-    fn wait_for_place(&self, resumed: Receiver<()>) {
+    fn wait_for_cpu(&self, resumed: Receiver<()>) {
         for _ in 0..MAX_LEASES_ASLEEP {
             self.queue.dispatch();
             if resumed.recv_timeout(LEASE) == Err(RecvTimeoutError::Disconnected) {
-                self.has_place.set(true);
+                self.has_cpu.set(true);
                 return;
             }
         }
@@ -298,52 +361,51 @@ impl Running {
 
 impl Scheduler for Running {
     fn checkpoint(&self) -> bool {
-        self.count_time();
+        let now = self.count_time();
         if !self.is_wanted() {
             return false;
         }
         let resumed = match self.paused.take() {
             Some(resumed) => resumed,
-            None if self.slice.get() >= SLICE => self.pause(),
+            None if self.slice.get() >= SLICE => self.pause(now),
             None => return true,
         };
-        self.wait_for_place(resumed);
+        self.wait_for_cpu(resumed);
         self.end_wait();
         self.is_wanted()
     }
 
     fn holds_cpu(&self) -> bool {
-        self.has_place.get()
+        self.has_cpu.get()
     }
 
     fn begin_wait(&self) {
-        let now = self.count_time();
-        if self.has_place.replace(false) {
-            self.queue.policy.lock().release(self.state.id, now);
+        self.count_time();
+        if self.has_cpu.replace(false)
+            && let Some(id) = self.id.get()
+        {
+            self.queue.cpus.lock().release(id);
             self.queue.dispatch();
         }
     }
 
-    /// The job finishes its slice without a place, so that its next read from the disk starts without delay.
+    /// The job finishes its slice without a CPU of its own, so that its next read from the disk starts without delay.
     fn end_wait(&self) {
-        self.counted_until.set(self.queue.now());
+        self.counted_until.set(Instant::now());
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        if self.paused.take().is_some() {
-            self.queue.policy.lock().withdraw(self.state.id);
-        }
-        if self.state.kind != WorkKind::Small || !self.used.get().is_zero() {
-            let now = self.count_time();
-            let mut policy = self.queue.policy.lock();
-            policy.finish(self.state.id, now);
-            if !self.state.kind.is_write() && self.state.is_awaited.load(Ordering::Relaxed) {
-                policy.offer_result(self.state.id, self.used.get() + self.slice.get(), now);
-            }
-            drop(policy);
-            self.queue.dispatch();
+        let Some(id) = self.id.get() else {
+            return;
+        };
+        let now = self.count_time();
+        let mut cpus = self.queue.cpus.lock();
+        self.end_slice(&mut cpus, id);
+        cpus.line.leave(id, None, now);
+        if !self.state.request.is_write && self.state.is_awaited.load(Ordering::Relaxed) {
+            cpus.offer_result(id, self.used.get(), now);
         }
     }
 }

@@ -1,6 +1,5 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Barrier, mpsc};
-use std::time::Duration;
 
 use firn_io::exec::Job;
 use firn_io::nowait;
@@ -8,6 +7,8 @@ use firn_io::work::waiting;
 use firn_replica::cancellation::Cancellation;
 
 use super::*;
+
+const CLASS: Class = Class::named("test");
 
 /// Any number of threads on one CPU.
 #[derive(Debug)]
@@ -55,7 +56,7 @@ async fn a_read_starts_again_only_for_the_disk_or_for_its_size() {
             }
             Ok(run)
         };
-        assert_eq!(pool.read(read).await.unwrap(), expected);
+        assert_eq!(pool.read(CLASS, read).await.unwrap(), expected);
     }
 }
 
@@ -85,7 +86,7 @@ async fn endless_reads_let_others_pass_and_stop_when_their_clients_leave() {
     let pool = pool();
     let (is_running, all_ended) = mpsc::channel::<()>();
     let endless = |is_running| {
-        pool.queue(WorkKind::Read, move || {
+        pool.queue(WorkKind::Read(CLASS), move || {
             while spend(ENTRY_NANOS).is_ok() {}
             drop(is_running);
         })
@@ -121,49 +122,11 @@ fn small_jobs_that_wait_leave_threads_for_the_server() {
         pool.queue(WorkKind::Small, move || *disk.wait())
     });
     let probe = async {
-        while pool.small_jobs.available_permits() > 0 {
+        while pool.small_jobs.waiting() == 0 {
             tokio::task::yield_now().await;
         }
         disk.set(pool.run(|| 7).await.unwrap()).unwrap();
     };
     let (found, ()) = runtime.block_on(async { tokio::join!(tasks::try_join_all(reads), probe) });
     assert_eq!(found.unwrap(), [7; THREADS]);
-}
-
-/// One CPU that never runs a job.
-#[derive(Debug)]
-struct Stuck;
-
-impl Executor for Stuck {
-    fn submit(&self, _: Priority, _: Job) {}
-
-    fn submit_after(&self, _: Duration, _: Priority, _: Job) {}
-
-    fn run_one(&self) -> bool {
-        false
-    }
-
-    fn threads(&self) -> usize {
-        1
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn reads_are_refused_only_while_many_clients_leave_and_others_wait() {
-    let pool = Pool::new(Arc::new(Stuck), ReadGate::new(usize::MAX));
-    let jobs =
-        Vec::from_iter((0..1_000).map(|_| pool.queue.submit(WorkKind::Read, Box::new(|| ()))));
-    tokio::time::sleep(Duration::from_secs(10)).await;
-    pool.admit_read().expect("the clients are patient");
-    let leave = |range: std::ops::Range<usize>| {
-        for job in &jobs[range] {
-            pool.queue.abandon(job);
-        }
-    };
-    leave(0..100);
-    pool.admit_read().expect("few have left");
-    leave(100..500);
-    assert_eq!(pool.admit_read().unwrap_err().code, Code::Overloaded);
-    leave(500..1_000);
-    pool.admit_read().expect("the queue is empty");
 }

@@ -25,6 +25,7 @@ use crate::backend::expiry::{EXPIRY_INTERVAL, RETRY_LIMIT};
 use crate::backend::{Consistency, read_error};
 use crate::backoff::Backoff;
 use crate::error::{Error, RETRY_LATER_MS, Result};
+use crate::line::Class;
 use crate::pool::{LOOKUP_NANOS, spend};
 use crate::store::Store;
 use crate::store::read::CollectionSnapshot;
@@ -184,7 +185,7 @@ impl Store {
                 });
                 Ok(deadlines.min())
             };
-            let deadline_ms = shielded(self.pool().read(read)).await?;
+            let deadline_ms = shielded(self.pool().read(Class::named("conditions"), read)).await?;
             match self.overdue_at(deadline_ms, Consistency::Linearizable) {
                 Some(time) => self.wait_for_expiry(time, MAX_EXPIRY_WAIT).await,
                 None => Ok(()),

@@ -15,6 +15,7 @@ use crate::backend::cold::ColdRetries;
 use crate::backend::expiry::RETRY_LIMIT;
 use crate::backend::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
 use crate::error::{Error, RETRY_LATER_MS, Result};
+use crate::line::Class;
 use crate::pool::WorkKind;
 use crate::txn::attempt::{Abort, Attempt};
 use crate::txn::executor::{Executor, Latched};
@@ -407,11 +408,16 @@ impl Group {
     async fn attempt_on_pool(&mut self, is_cold: bool) -> Result<Result<(), Abort>> {
         let executor = Arc::clone(&self.executor);
         let mut attempt = std::mem::take(&mut self.attempt);
+        // The time counts for the user of the first job.
+        let client = attempt
+            .pending
+            .front()
+            .map(|member| member.cancellation.clone());
         // A slow job may never end. When its caller gives up, the group ends without it and writes nothing.
         let slow = attempt.pending.front_mut().filter(|_| self.is_slow);
         let mut reply = slow.and_then(|member| member.reply.take());
         let kind = if self.is_slow {
-            WorkKind::Other
+            WorkKind::Other(Class::named("script"))
         } else if is_cold {
             WorkKind::Small
         } else {
@@ -427,6 +433,7 @@ impl Group {
             }
             (attempt, ran)
         });
+        let run = client.unwrap_or_default().scope(run);
         let (attempt, ran) = match &mut reply {
             None => run.await?,
             Some(reply) => tokio::select! {

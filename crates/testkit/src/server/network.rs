@@ -16,6 +16,7 @@ use firn_replica::{Node, NodeId};
 use firn_server::cluster::network::TcpNetworkBuilder;
 use firn_server::cluster::{Network, NetworkBuilder, identity};
 use firn_server::config::Config;
+use firn_service::line::RemoteClient;
 use firn_service::shard::transport::{ShardPeer, ShardTransport};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -26,6 +27,9 @@ type Call = BoxFuture<'static, Result<Bytes, TransportError>>;
 
 /// The kinds of calls that read or write keys for a client: gets, writes, scans, multi-gets and commands.
 const DATA_CALLS: [u8; 7] = [2, 3, 5, 14, 15, 16, 20];
+
+/// The start of a call that names its client. Filters see the call behind that.
+const WITH_CLIENT: [u8; 2] = [1, 190];
 
 /// What happens to a call between shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,13 +209,12 @@ impl Transport for Faulty<Arc<dyn Transport>> {
 
 impl ShardTransport for Faulty<Arc<dyn ShardTransport>> {
     fn call(&self, from: Identity, to: &ShardPeer, request: Bytes, timeout: Duration) -> Call {
-        if DATA_CALLS.contains(&request[1]) {
+        let (_, call) = RemoteClient::unwrap(&WITH_CLIENT, &request);
+        if DATA_CALLS.contains(&call[1]) {
             self.faults.data_calls.fetch_add(1, Ordering::Relaxed);
         }
         let filter = self.faults.filter.lock().clone();
-        let fate = filter.map_or(Fate::Deliver, |filter| {
-            filter(from.shard, to.shard, &request)
-        });
+        let fate = filter.map_or(Fate::Deliver, |filter| filter(from.shard, to.shard, call));
         let lost = Err(TransportError::Lost(format!("{} was cut off", to.address)));
         match fate {
             Fate::Deliver => self.inner.call(from, to, request, timeout),

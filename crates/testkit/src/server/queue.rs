@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use firn_io::work::waiting;
+use firn_replica::cancellation::Cancellation;
+use firn_service::line::{Class, record_user, user_id};
 use firn_service::pool::{Pool, WorkKind};
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, oneshot};
 
 /// The reads that can have begun at a time.
 const BEGUN_READS: usize = 256;
 
-/// No further read begins in the queue until the result is dropped.
-pub async fn jam_queue(pool: &Pool) -> OwnedRwLockWriteGuard<()> {
+/// No further read of `user` begins in the queue until the result is dropped.
+pub async fn jam_queue(pool: &Pool, user: &str) -> OwnedRwLockWriteGuard<()> {
     let lock = Arc::new(RwLock::new(()));
     let guard = Arc::clone(&lock).write_owned().await;
     for _ in 0..BEGUN_READS {
@@ -21,7 +23,11 @@ pub async fn jam_queue(pool: &Pool) -> OwnedRwLockWriteGuard<()> {
             begin.send(()).unwrap();
             waiting(|| drop(lock.blocking_read()));
         };
-        tokio::spawn(async move { pool.queue(WorkKind::Read, job).await });
+        let client = Cancellation::of_client(|| false);
+        record_user(&client, user_id(user));
+        tokio::spawn(
+            client.scope(async move { pool.queue(WorkKind::Read(Class::named("jam")), job).await }),
+        );
         has_begun.await.unwrap();
     }
     guard

@@ -1,6 +1,6 @@
 //! The key/value API, which behaves alike on a server, a cluster and shards.
 
 mod batches;
-mod flood;
 mod idempotency;
+mod overload;
 mod routes;

@@ -12,6 +12,7 @@ use firn_io::Env;
 use firn_io::clock::ManualClock;
 use firn_io::fs::fault::{Fault, FaultFs, OpInfo, OpKind, Rule, Verdict};
 use firn_io::fs::os::OsFs;
+use firn_service::line::Class;
 use firn_service::pool::{ENTRY_NANOS, WorkKind, spend};
 use firn_testkit::http::raw::request;
 use firn_testkit::resp::Resp;
@@ -267,8 +268,10 @@ async fn long_reads_wait_in_the_queue_while_small_requests_and_probes_pass() {
     for _ in 0..=std::thread::available_parallelism().unwrap().get() {
         let pool = server.service.store().pool().clone();
         reads.spawn(async move {
-            pool.queue(WorkKind::Read, || while spend(ENTRY_NANOS).is_ok() {})
-                .await
+            pool.queue(WorkKind::Read(Class::named("endless")), || {
+                while spend(ENTRY_NANOS).is_ok() {}
+            })
+            .await
         });
     }
     eventually("a read waits", async || {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use firn_testkit::http::raw;
 use firn_testkit::server::{Running, SHORT_TIMEOUT};
+use firn_testkit::wait::eventually;
 use http::{Request, Response, Version};
 use http_body::{Body, Frame};
 use hyper::body::Incoming;
@@ -340,13 +341,30 @@ async fn prefixes_of_the_http2_preface_are_answered_as_http1() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_is_not_resident_is_closed_after_its_replies() {
-    let server = Running::start().await;
-    let connections = server.service.store().budget().connections();
-    let _taken: Vec<_> = std::iter::from_fn(|| connections.try_resident_http2()).collect();
-    let (mut sender, connection) = connect(&server).await;
-    let put = request(&server, "PUT", "/v1/keys/a", vec![7; 1 << 20]);
-    assert_eq!(sender.send_request(put).await.unwrap().status(), 204);
-    connection.await.unwrap().unwrap();
+async fn idle_connections_make_room_for_a_busy_one() {
+    let server = Running::start_with(|config| {
+        config.limits.inflight_bytes = 16 << 20;
+        config.limits.body_bytes = 1 << 20;
+        config.limits.value_bytes = 1 << 20;
+    })
+    .await;
+    let call = async |sender: &mut Sender| {
+        let reply = sender
+            .send_request(request(&server, "GET", "/livez", ""))
+            .await;
+        assert_eq!(reply.unwrap().status(), 200);
+    };
+    let mut idle = Vec::new();
+    for _ in 0..server.service.store().budget().connections().max_open_http2 {
+        let (mut sender, _) = connect(&server).await;
+        call(&mut sender).await;
+        idle.push(sender);
+    }
+    let (mut busy, _) = connect(&server).await;
+    for _ in 0..50 {
+        call(&mut busy).await;
+    }
+    let closed = || idle.iter().filter(|sender| sender.is_closed()).count();
+    eventually("one idle connection closes", async || closed() == 1).await;
     server.stop().await;
 }

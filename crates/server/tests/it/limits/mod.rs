@@ -1,10 +1,9 @@
 //! Limits on memory, on rates and on slow clients.
 
-mod abandoned;
 mod buffers;
+mod connection_memory;
 mod memory;
 mod queue;
 mod rate;
 pub(crate) mod slow_clients;
 mod tables;
-mod turns;

@@ -19,7 +19,7 @@ async fn loaded_server() -> (Running, Resp) {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_long_scans_wait_in_the_queue() {
     let (server, mut resp) = loaded_server().await;
-    let jam = jam_queue(server.service.store().pool()).await;
+    let jam = jam_queue(server.service.store().pool(), "default").await;
     for query in [
         "prefix=k00",
         "limit=10&snapshot=true",

@@ -296,13 +296,13 @@ async fn certificates_of_clients_are_verified() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn long_records_are_read_in_the_turn_of_their_connection() {
+async fn long_records_are_read_by_a_connection_that_keeps_no_buffers() {
     let ca = authority(1);
     let dir = tempfile::tempdir().unwrap();
     let server = start(&ca, |_| {}).await;
     let (tls, _) = client_tls(dir.path(), &ca, "client");
     let connections = server.service.store().budget().connections();
-    let _taken: Vec<_> = std::iter::from_fn(|| connections.try_resident()).collect();
+    let _taken: Vec<_> = std::iter::from_fn(|| connections.try_keep_buffers()).collect();
     let http = tunnel(server.address, &tls, HTTP1).await;
     let mut resp = Resp::connect(tunnel(server.resp.unwrap(), &tls, &[]).await).await;
     for bytes in [5_000, 1, 50_000, 500_000] {

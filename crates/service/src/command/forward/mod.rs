@@ -31,6 +31,7 @@ use firn_store::backend::Node;
 use firn_store::backoff::Backoff;
 use firn_store::dedup::{self, OnCancel, RequestId, Slots};
 use firn_store::error::Error;
+use firn_store::line::RemoteClient;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -45,6 +46,9 @@ const OLD_LEADER_MS: u64 = 2_000;
 /// Maximum requests of one node that wait for data at the leader. Each takes one of the 4,096 requests that a node may
 /// have in flight to another. Further clients wait on their own node.
 const MAX_REMOTE_WAITS: usize = 1_024;
+
+/// The start of a request that names its client.
+pub(crate) const WITH_CLIENT: [u8; 1] = [0xf4];
 
 /// What became of one try.
 enum Tried {
@@ -73,6 +77,8 @@ pub(crate) struct Forwarder {
     remote_waits: Semaphore,
     /// Until this monotonic time, in milliseconds, the leader is assumed to understand only version 1 of requests.
     old_leader_until_ms: AtomicU64,
+    /// The same for requests that name their client.
+    lacks_clients_until_ms: AtomicU64,
     /// The requests of other nodes that may wait for data here, or run scripts.
     pub(crate) waiting: Mutex<BTreeMap<RequestId, Arc<Unblock>>>,
 }
@@ -85,6 +91,7 @@ impl Forwarder {
             slots: Slots::default(),
             remote_waits: Semaphore::new(MAX_REMOTE_WAITS),
             old_leader_until_ms: AtomicU64::default(),
+            lacks_clients_until_ms: AtomicU64::default(),
             waiting: Mutex::default(),
         })
     }
@@ -222,7 +229,11 @@ impl Forwarder {
             None => return None,
         };
         let guard = OnCancel::new(|| self.withdraw(caller, request, delivery));
-        let called = call_leader(caller, node, request, delivery, unblock).await;
+        let mut client = RemoteClient::current();
+        if client.is_some() && self.now_ms() < self.lacks_clients_until_ms.load(Ordering::Relaxed) {
+            client = None;
+        }
+        let called = call_leader(caller, client, node, request, delivery, unblock).await;
         guard.disarm();
         let bytes = match called {
             Ok(bytes) => bytes?,
@@ -231,6 +242,13 @@ impl Forwarder {
         match wire::decode_answer(&bytes) {
             // The receiver is not the leader, or cannot decode the request. It has applied nothing.
             Some((version, Err(CommandError::Failed(error)))) if error.code == Code::NoLeader => {
+                if version == wire::VERSION_1 && client.is_some() {
+                    let until_ms =
+                        self.now_ms() + RemoteClient::UNSUPPORTED_PERIOD.as_millis() as u64;
+                    self.lacks_clients_until_ms
+                        .store(until_ms, Ordering::Relaxed);
+                    return Some(Tried::Ended(Ok(None)));
+                }
                 if version != wire::VERSION_1 || delivery.is_version_1 {
                     return None;
                 }
@@ -417,6 +435,7 @@ pub(crate) fn is_withdrawal(response: &CommandResponse) -> bool {
 /// Sends a request to the leader once. `None` means that it was not delivered.
 async fn call_leader(
     caller: &Caller,
+    client: Option<RemoteClient>,
     node: &dyn Node,
     request: &CommandRequest,
     delivery: Delivery,
@@ -425,7 +444,10 @@ async fn call_leader(
     // Scripts, large commands and requests in the same attempt can take any time. A blocking command cannot, because
     // the leader limits its wait.
     let may_be_slow = !request.may_wait();
-    let message = wire::encode_request(caller, request, delivery);
+    let mut message = wire::encode_request(caller, request, delivery);
+    if let Some(client) = client {
+        message = client.wrap(&WITH_CLIENT, &message);
+    }
     let mut call = node.forward(message.into(), may_be_slow);
     let may_be_ended = request.may_wait() || request.commands().scripts().next().is_some();
     match delivery.id {

@@ -34,10 +34,6 @@ struct Entries {
 }
 
 impl Sink for Entries {
-    fn may_be_refused(&self) -> bool {
-        false
-    }
-
     fn entry(&mut self, entry: EntryRef<'_>) -> Result<()> {
         entry.key.clone_into(&mut self.last);
         let name = entry.kind.unwrap_or("string").as_bytes();

@@ -17,9 +17,11 @@ use firn_shard::rpc::message::UPGRADE_FOR_SHARDS;
 use firn_store::access::Caller;
 use firn_store::dedup::RequestId;
 use firn_store::error::{Error, RETRY_SOON_MS};
+use firn_store::line::RemoteClient;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
+use crate::command::forward::WITH_CLIENT;
 use crate::precedence::RESERVE_CALL;
 use crate::range_scan::snapshots::SNAPSHOT_CALL;
 use crate::service::{AdminHandler, Core};
@@ -83,6 +85,8 @@ impl Core {
 
     /// Handles a message. This part runs in order of arrival, so a wait is registered before the message that ends it.
     fn receive(self, message: Bytes, runtime: &Handle) -> BoxFuture<'static, Option<Bytes>> {
+        let (client, unwrapped) = RemoteClient::unwrap(&WITH_CLIENT, &message);
+        let message = message.slice_ref(unwrapped);
         let unblock = Arc::new(Unblock::default());
         let mut waiting = None;
         match wire::decode_header(&message) {
@@ -108,7 +112,7 @@ impl Core {
         let core = self.clone();
         let task = tasks::spawn_on(
             runtime,
-            async move { core.answer(&message, &unblock).await },
+            client.scope(async move { core.answer(&message, &unblock).await }),
         );
         let wait = waiting.map(|id| RemoteWait {
             core: self,

@@ -95,9 +95,9 @@ impl Request {
     /// The servers' share of their CPU. It lets another CPU offer the highest load, even if each request connects.
     pub(super) fn cpu_percent(self) -> u64 {
         match self {
-            Self::ShortRange => 15,
+            Self::ShortRange => 40,
             Self::LongRange => 100,
-            Self::Get | Self::Put => 10,
+            Self::Get | Self::Put => 15,
         }
     }
 }

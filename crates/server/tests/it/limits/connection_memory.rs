@@ -1,22 +1,24 @@
-//! Connections that are not resident wait for a turn, and are served like the others.
+//! Connections that keep no buffers wait for memory, and are served like the others.
 
 use std::iter::from_fn;
 
-use firn_service::budget::TurnKind;
+use firn_service::line::{Class, Slot};
 use firn_testkit::resp::{Resp, encode, ok};
 use firn_testkit::server::Running;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::OwnedSemaphorePermit;
 
-/// A server whose places and turns for writes are all taken. The last permit is a turn.
-async fn crowded_server() -> (Running, Vec<OwnedSemaphorePermit>) {
+/// A server whose connections keep no buffers, and whose puts and Redis commands have all the memory that they can
+/// get.
+async fn crowded_server() -> (Running, Vec<Slot>) {
     let server = Running::start().await;
     let connections = server.service.store().budget().connections();
-    let mut taken: Vec<_> = from_fn(|| connections.try_resident()).collect();
-    for _ in 0..taken.len() {
-        taken.extend(connections.turn(TurnKind::Write).await);
-    }
+    from_fn(|| connections.try_keep_buffers()).for_each(|permit| permit.forget());
+    let mut classes = ["redis", "put"].map(Class::named).into_iter().cycle();
+    let mut taken: Vec<_> = from_fn(|| connections.requests.try_take(classes.next()?)).collect();
+    taken.extend(from_fn(|| {
+        connections.requests.try_take(Class::named("put"))
+    }));
     (server, taken)
 }
 
@@ -37,7 +39,7 @@ async fn read_head(stream: &mut TcpStream, status: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_wait_for_a_turn_that_stalled_clients_cannot_keep() {
+async fn writes_wait_for_memory_that_stalled_clients_cannot_keep() {
     let (server, mut taken) = crowded_server().await;
     let value = "v".repeat(10_000);
     let set = encode(&[b"SET", b"b", value.as_bytes()]);
@@ -61,7 +63,7 @@ async fn writes_wait_for_a_turn_that_stalled_clients_cannot_keep() {
         assert_eq!(server.get("/v1/keys/a").await.status, 404);
         assert_eq!(server.get("/v1/keys/b").await.status, 404);
     }
-    taken.pop();
+    taken.truncate(taken.len() - 2);
     read_head(&mut http, "204").await;
     assert_eq!(resp.reply().await, ok());
     stalled_resp.send(&set[5_000..]).await;
@@ -71,9 +73,9 @@ async fn writes_wait_for_a_turn_that_stalled_clients_cannot_keep() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_byte_is_lost_between_two_turns() {
+async fn no_byte_is_lost_between_two_requests() {
     let (server, mut taken) = crowded_server().await;
-    taken.pop();
+    taken.truncate(taken.len() - 2);
     let mut stream = server.connect().await;
     stream.set_nodelay(true).unwrap();
     let request = put("a", "value");
@@ -102,7 +104,7 @@ async fn no_byte_is_lost_between_two_turns() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_body_of_a_refused_request_is_no_request() {
     let (server, mut taken) = crowded_server().await;
-    taken.pop();
+    taken.truncate(taken.len() - 2);
     let body = put("a", "value");
     let length = body.len();
     let head = format!(

@@ -1,0 +1,237 @@
+//! The order among the similar requests of one user.
+//!
+//! Requests are served by their *position*, which is usually their time of arrival. One that would probably finish
+//! after its deadline is *deferred*: it is served only if nobody else waits, newest first.
+//!
+//! Many clients state no deadline. The lane then assumes that they wait as long as the last client that left. Such an
+//! estimate only changes the order, and refuses nobody. For example, after a client has left at an age of 1 s:
+//!
+//! ```text
+//!  age   0 s                    0.8 s        1 s        1.2 s
+//!        ├─── served in order ───┼──────── deferred ─────┼─── its client is still here, so it goes first ───►
+//! ```
+//!
+//! A proxy may hide that its clients leave, so that there is no estimate. If the lane is long and keeps growing, it
+//! therefore serves the newest requests (*adaptive LIFO*). A fixed number of clients cannot keep it growing.
+//!
+//! # Invariants
+//!
+//! 1. **An estimate never renews itself.** A deferred client may leave only because it was deferred, so that does not
+//!    count. Otherwise one cancellation could make others time out for ever.
+//! 2. **A request is deferred at most once.**
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::request::Request;
+
+/// This part of a request's time is left for serving it, and for the reply.
+const MARGIN_DIVISOR: u32 = 5;
+/// How long an estimate or a sign of overload counts. After such a wait, a client may also have left unnoticed.
+const MEMORY: Duration = Duration::from_secs(5);
+
+/// Identifies a request in its line.
+pub(crate) type Id = u64;
+
+#[derive(Clone, Copy, Debug)]
+struct Waiting {
+    arrived: Instant,
+    /// The time from its arrival until its stated deadline.
+    timeout: Option<Duration>,
+    /// It is a write without a deadline, or has been deferred already.
+    keeps_position: bool,
+    /// [`Lane::served`] when it joined.
+    served_before: u64,
+}
+
+/// The timeout of clients that state none: how long the last one waited before it left, if that was recent.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Estimate {
+    timeout: Duration,
+    valid_until: Option<Instant>,
+}
+
+impl Estimate {
+    /// Learns from a client that has left, and was not deferred.
+    pub fn record(&mut self, timeout: Duration, now: Instant) {
+        self.timeout = timeout;
+        self.valid_until = Some(now + MEMORY);
+    }
+
+    /// The estimated timeout.
+    pub fn get(&self, now: Instant) -> Option<Duration> {
+        (now < self.valid_until?).then_some(self.timeout)
+    }
+}
+
+/// For how long a request of this `age` is deferred, if less than `margin` of its `timeout` is left.
+pub fn deferral(age: Duration, timeout: Duration, margin: Duration) -> Option<Duration> {
+    if age + margin <= timeout {
+        return None;
+    }
+    (timeout + timeout / MARGIN_DIVISOR).checked_sub(age)
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lane {
+    /// Requests that are under way. They go first, because requests that shared a CPU would all finish late.
+    paused: VecDeque<Id>,
+    /// By position.
+    ordered: BTreeMap<(Instant, Id), Waiting>,
+    /// By the end of their deferral, with their position.
+    deferred: BTreeMap<(Instant, Id), (Instant, Waiting)>,
+    /// That end, for each request that is deferred or has been.
+    deferrals: BTreeMap<Id, Instant>,
+    estimate: Estimate,
+    overloaded_until: Option<Instant>,
+    served: u64,
+    /// By how many requests the lane has grown while it was long. Each of them lets one new request go first.
+    growth: isize,
+    /// The moving average of the time that a request takes.
+    pub(super) mean_cost: Duration,
+}
+
+impl Lane {
+    pub(super) fn has_paused(&self) -> bool {
+        !self.paused.is_empty()
+    }
+
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.ordered.is_empty() || !self.deferred.is_empty()
+    }
+
+    /// Whether the lane has lately had more requests than it could serve in time.
+    pub(super) fn is_overloaded(&self, now: Instant) -> bool {
+        self.overloaded_until.is_some_and(|until| now < until)
+    }
+
+    /// Whether the lane is overloaded by so many requests that merely receiving them takes much of the CPU.
+    pub(super) fn is_losing_clients(&self, now: Instant) -> bool {
+        const MANY: usize = 300;
+        self.is_overloaded(now) && self.ordered.len() + self.deferred.len() >= MANY
+    }
+
+    /// The time that a request needs after its wait. Costs vary, so that is twice the mean if requests are long.
+    fn margin(&self, timeout: Duration) -> Duration {
+        (2 * self.mean_cost).clamp(timeout / MARGIN_DIVISOR, timeout / 2)
+    }
+
+    /// Whether a new request should be refused at once. Its wait is predicted from the length of the lane, and from
+    /// the pace at which the first in line has advanced (Little's law).
+    pub(super) fn refuses(&mut self, request: &Request, position: Instant) -> bool {
+        let now = request.arrived;
+        let (Some(timeout), Some((key, first))) =
+            (request.timeout(), self.ordered.first_key_value())
+        else {
+            return false;
+        };
+        if !self.is_overloaded(now) || position < key.0 {
+            return false;
+        }
+        let advanced = self.served - first.served_before + 1;
+        let wait = (now - first.arrived).mul_f64(self.ordered.len() as f64 / advanced as f64);
+        if wait + self.margin(timeout) <= timeout {
+            return false;
+        }
+        self.overloaded_until = Some(now + MEMORY);
+        true
+    }
+
+    pub(super) fn push(&mut self, id: Id, request: &Request, position: Instant) {
+        if request.continues {
+            return self.paused.push_back(id);
+        }
+        let timeout = request.timeout();
+        let waiting = Waiting {
+            arrived: request.arrived,
+            timeout,
+            keeps_position: request.is_write && timeout.is_none(),
+            served_before: self.served,
+        };
+        self.ordered.insert((position, id), waiting);
+        self.growth = (self.growth + 1).min(self.ordered.len() as isize);
+    }
+
+    pub(super) fn push_paused(&mut self, id: Id) {
+        self.paused.push_front(id);
+    }
+
+    /// Takes the request that is served next.
+    pub(super) fn pop(&mut self, now: Instant) -> Option<Id> {
+        if let Some(id) = self.paused.pop_front() {
+            return Some(id);
+        }
+        self.served += 1;
+        self.growth -= 1;
+
+        self.end_deferrals(now);
+        self.defer_late_requests(now);
+        let Some((_, first)) = self.ordered.first_key_value() else {
+            return self.deferred.pop_last().map(|((_, id), _)| id);
+        };
+        if !self.may_have_left_unnoticed(first, now) {
+            self.growth = 0;
+        } else if self.growth > 0 {
+            self.growth -= 1;
+            return self.ordered.pop_last().map(|((_, id), _)| id);
+        }
+        self.ordered.pop_first().map(|((_, id), _)| id)
+    }
+
+    fn may_have_left_unnoticed(&self, waiting: &Waiting, now: Instant) -> bool {
+        let age = now - waiting.arrived;
+        let is_patient = self.estimate.get(now).is_some_and(|timeout| age > timeout);
+        age >= MEMORY && waiting.timeout.is_none() && !waiting.keeps_position && !is_patient
+    }
+
+    fn end_deferrals(&mut self, now: Instant) {
+        while let Some(entry) = self.deferred.first_entry()
+            && now >= entry.key().0
+        {
+            let ((_, id), (position, waiting)) = entry.remove_entry();
+            self.ordered.insert((position, id), waiting);
+        }
+    }
+
+    fn defer_late_requests(&mut self, now: Instant) {
+        while let Some((&(position, id), first)) = self.ordered.first_key_value()
+            && let Some(end) = self.deferral_of(first, now)
+        {
+            let waiting = Waiting {
+                keeps_position: true,
+                ..*first
+            };
+            self.ordered.pop_first();
+            self.deferred.insert((end, id), (position, waiting));
+            self.deferrals.insert(id, end);
+            self.overloaded_until = Some(now + MEMORY);
+        }
+    }
+
+    /// Until when a request should be deferred, if at all.
+    fn deferral_of(&self, waiting: &Waiting, now: Instant) -> Option<Instant> {
+        if waiting.keeps_position {
+            return None;
+        }
+        let timeout = waiting.timeout.or(self.estimate.get(now))?;
+        Some(now + deferral(now - waiting.arrived, timeout, self.margin(timeout))?)
+    }
+
+    /// Learns from a client that has left after waiting for `timeout`. Call this before [`Lane::remove`].
+    pub(super) fn record_client_left(&mut self, id: Id, timeout: Duration, now: Instant) {
+        if !self.deferrals.contains_key(&id) {
+            self.estimate.record(timeout, now);
+        }
+    }
+
+    /// Forgets a request, whether or not it still waits.
+    pub(super) fn remove(&mut self, id: Id, position: Instant) {
+        self.paused.retain(|paused| *paused != id);
+        self.ordered.remove(&(position, id));
+        if let Some(end) = self.deferrals.remove(&id) {
+            self.deferred.remove(&(end, id));
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! What a line knows about a request, and when the request stops waiting.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_io::hangup::{LastHeard, last_heard};
+use firn_replica::cancellation::Cancellation;
+use tokio::time::{Instant, timeout_at};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::error::{Error, RETRY_LATER_MS};
+
+/// The longest wait of a request that states no deadline. By default, stalled clients lose their memory sooner.
+const MAX_WAIT: Duration = Duration::from_secs(90);
+/// A request is refused when it has waited for this share of its time, so that its client still gets the refusal.
+const REFUSAL_SHARE: f64 = 0.9;
+/// Tools such as `nc` close their sending half right after a request, and then wait for the reply. A client that closes
+/// this much later has given up.
+const MIN_PATIENCE: Duration = Duration::from_millis(100);
+/// A client that has closed right after its request may have left too. Its read stops at this age.
+const HALF_CLOSED_WAIT: Duration = Duration::from_millis(500);
+
+/// Requests that probably cost about the same. They share a lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Class {
+    name: &'static str,
+    /// The binary logarithm of the size.
+    magnitude: u32,
+}
+
+impl Class {
+    /// All requests with this name.
+    pub const fn named(name: &'static str) -> Self {
+        Self::sized(name, 0)
+    }
+
+    /// The requests with this name, and with about this many entries, keys or bytes.
+    pub const fn sized(name: &'static str, size: u64) -> Self {
+        let magnitude = u64::BITS - size.leading_zeros();
+        Self { name, magnitude }
+    }
+}
+
+/// When a request may be refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// It is a step of something that must run to its end.
+    Never,
+    /// If it cannot begin in time. Its client may have closed the connection, and still want it done.
+    AtDeadline,
+    /// It has no effect, so it also stops if its client has left, and even after it has begun.
+    WhenUnwanted,
+}
+
+/// Why a request leaves a line unserved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    TooLate,
+    /// Its client has left after waiting for this long.
+    ClientLeft(Duration),
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::TooLate => too_late(),
+            Refusal::ClientLeft(_) => {
+                let detail = "the read was stopped, because its client closed the connection; keep it open until the reply";
+                Self::new(Code::Cancelled, detail)
+            }
+        }
+    }
+}
+
+/// The error for a request that other requests have delayed for too long.
+pub fn too_late() -> Error {
+    let detail = "the server is too busy to answer within the request's timeout (90 s if it names none); nothing was \
+                  written. Try again later, with fewer requests at a time or a longer timeout";
+    Error::overloaded(detail, RETRY_LATER_MS)
+}
+
+/// The deadline of a request that has this many milliseconds left.
+pub fn deadline_after(milliseconds: u64) -> Instant {
+    // That is 49 days. More could overflow the clock.
+    let milliseconds = milliseconds.min(u32::MAX.into());
+    Instant::now() + Duration::from_millis(milliseconds)
+}
+
+/// The number under which lines count the time of a user. It is the same on all nodes, and 0 for the default user.
+pub fn user_id(name: &str) -> u64 {
+    if name == "default" {
+        return 0;
+    }
+    xxh3_64(name.as_bytes())
+}
+
+/// Charges the further requests of a client's connection to a user.
+pub fn record_user(client: &Cancellation, user: u64) {
+    if let Some(connection) = client.connection() {
+        connection.lock().user = user;
+    }
+}
+
+/// Whether a client has waited in vain for a reply, and has then closed its connection.
+pub fn has_given_up(heard: LastHeard) -> bool {
+    let has_had_reply = heard.since_sent < heard.since_data;
+    !has_had_reply
+        && heard
+            .since_close
+            .is_some_and(|since| heard.since_data >= since + MIN_PATIENCE)
+}
+
+/// A request that joins a line.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) client: Cancellation,
+    pub(crate) class: Class,
+    pub(crate) stop: Stop,
+    /// It holds latches or the memory of a write. So it may begin while other requests may not.
+    pub(crate) is_write: bool,
+    /// It continues work that would be wasted if this step came too late.
+    pub(crate) continues: bool,
+    pub(crate) arrived: Instant,
+}
+
+impl Request {
+    /// The request of the running task.
+    pub(crate) fn current(class: Class, stop: Stop) -> Self {
+        Self {
+            client: Cancellation::current(),
+            class,
+            stop,
+            is_write: false,
+            continues: false,
+            arrived: Instant::now(),
+        }
+    }
+
+    pub(super) fn user(&self) -> u64 {
+        self.client
+            .connection()
+            .map_or(0, |connection| connection.lock().user)
+    }
+
+    /// The time from its arrival until the deadline that its client has stated.
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        if self.stop == Stop::Never {
+            return None;
+        }
+        Some(self.client.deadline()? - self.arrived)
+    }
+
+    /// How long it may wait, if its client has stated a deadline.
+    pub(crate) fn max_wait(&self) -> Option<Duration> {
+        Some(self.timeout()?.mul_f64(REFUSAL_SHARE))
+    }
+
+    /// When it is refused, unless it has begun.
+    pub(super) fn refused_at(&self) -> Instant {
+        self.arrived + self.max_wait().unwrap_or(MAX_WAIT)
+    }
+
+    fn last_heard(&self) -> Option<LastHeard> {
+        // The socket of a cancelled request may be gone.
+        if self.client.is_cancelled() {
+            return None;
+        }
+        last_heard(self.client.connection()?.lock().socket?)
+    }
+
+    /// The refusal of a request whose client is known to have left.
+    pub(crate) fn client_left(&self, now: Instant) -> Refusal {
+        let since_close = self.last_heard().and_then(|heard| heard.since_close);
+        Refusal::ClientLeft((now - self.arrived).saturating_sub(since_close.unwrap_or_default()))
+    }
+
+    /// Why the request should make way for others, if it should. This may take a system call.
+    pub(crate) fn refusal(&self, now: Instant, has_begun: bool) -> Option<Refusal> {
+        self.refusal_with(now, has_begun, || self.last_heard())
+    }
+
+    /// The same, with a function that asks the kernel about the client's socket.
+    pub(super) fn refusal_with(
+        &self,
+        now: Instant,
+        has_begun: bool,
+        last_heard: impl FnOnce() -> Option<LastHeard>,
+    ) -> Option<Refusal> {
+        if !has_begun && self.stop != Stop::Never && now >= self.refused_at() {
+            return Some(Refusal::TooLate);
+        }
+        if self.stop != Stop::WhenUnwanted {
+            return None;
+        }
+        if self
+            .client
+            .deadline()
+            .is_some_and(|deadline| now >= deadline)
+        {
+            return Some(Refusal::TooLate);
+        }
+        let age = now - self.arrived;
+        let Some(heard) = last_heard() else {
+            let has_left = age >= HALF_CLOSED_WAIT && self.client.has_client_left();
+            return has_left.then_some(Refusal::ClientLeft(age));
+        };
+        let waited = age.saturating_sub(heard.since_close?);
+        let gave_up = waited >= MIN_PATIENCE || has_given_up(heard);
+        let has_left = age >= HALF_CLOSED_WAIT || gave_up && !has_begun;
+        has_left.then_some(Refusal::ClientLeft(waited))
+    }
+
+    /// Waits for `served`. Calls `check` now and then, at first after `delay`, and at the time of the refusal.
+    pub(crate) async fn wait<T>(
+        &self,
+        served: impl Future<Output = T>,
+        delay: Duration,
+        mut check: impl FnMut(Instant) -> Option<Refusal>,
+    ) -> Result<T, Refusal> {
+        let mut served = pin!(served);
+        let refused_at = self.refused_at();
+        let mut check_at = refused_at.min(self.arrived + delay.min(HALF_CLOSED_WAIT));
+        loop {
+            if let Ok(served) = timeout_at(check_at, &mut served).await {
+                return Ok(served);
+            }
+            let now = Instant::now();
+            if let Some(refusal) = check(now) {
+                return Err(refusal);
+            }
+            check_at = now + (now - self.arrived).max(delay).min(HALF_CLOSED_WAIT);
+            if now < refused_at {
+                check_at = check_at.min(refused_at);
+            }
+        }
+    }
+}

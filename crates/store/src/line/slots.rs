@@ -1,0 +1,201 @@
+//! A semaphore whose waiters stand in a [line](super).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use firn_replica::transport::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::lane::Id;
+use super::policy::{Begun, Line, has_room};
+use super::request::{Class, Refusal, Request, Stop, too_late};
+use crate::error::Result;
+
+#[derive(Debug)]
+struct State {
+    line: Line<oneshot::Sender<()>>,
+    limit: usize,
+}
+
+impl State {
+    fn hand_out(&mut self, now: Instant) {
+        let fits = |begun: Begun| has_room(begun.of_lane, begun.in_all, self.limit);
+        while let Some((_, waker)) = self.line.next(now, fits) {
+            // If the request is gone, its slot is being dropped.
+            let _ = waker.send(());
+        }
+    }
+}
+
+/// A resource that only so many requests can hold at a time.
+#[derive(Clone, Debug)]
+pub struct Slots(Arc<Mutex<State>>);
+
+impl Slots {
+    /// One class of one user can take `limit` slots. A third more remain for others, so that it cannot block them.
+    pub fn new(limit: usize) -> Self {
+        let line = Line::new();
+        Self(Arc::new(Mutex::new(State { line, limit })))
+    }
+
+    fn join(&self, request: &Request) -> Result<(Slot, oneshot::Receiver<()>)> {
+        let (waker, granted) = oneshot::channel();
+        let mut state = self.0.lock();
+        let id = state.line.join(request, waker).map_err(|_| too_late())?;
+        state.hand_out(request.arrived);
+        let slot = Slot {
+            slots: self.clone(),
+            id,
+            held_since: Err(Refusal::TooLate),
+        };
+        Ok((slot, granted))
+    }
+
+    /// Takes a slot if that needs no wait.
+    pub fn try_take(&self, class: Class) -> Option<Slot> {
+        let request = Request::current(class, Stop::Never);
+        // Joining in vain would cost the connection its position.
+        let state = self.0.lock();
+        let begun = state.line.begun_beside(&request);
+        if !has_room(begun.of_lane, begun.in_all, state.limit) {
+            return None;
+        }
+        drop(state);
+        let (mut slot, mut granted) = self.join(&request).ok()?;
+        granted.try_recv().ok()?;
+        slot.held_since = Ok(request.arrived);
+        Some(slot)
+    }
+
+    /// Waits for a slot. Fails only as `stop` allows.
+    pub fn take(&self, class: Class, stop: Stop) -> BoxFuture<'static, Result<Slot>> {
+        let slots = self.clone();
+        Box::pin(async move {
+            let request = Request::current(class, stop);
+            let (mut slot, mut granted) = slots.join(&request)?;
+            let mut refusal = None;
+            if granted.try_recv().is_err() {
+                let check = |now| request.refusal(now, false);
+                let waited = request.wait(granted, Duration::MAX, check).await;
+                refusal = waited.err().or_else(|| check(Instant::now()));
+            }
+            slot.held_since = refusal.map_or(Ok(Instant::now()), Err);
+            slot.held_since?;
+            Ok(slot)
+        })
+    }
+
+    /// Waits for a slot, and keeps it until `resource` resolves. That puts a line in front of a resource that has none.
+    pub(crate) async fn wait_for<T>(
+        &self,
+        class: Class,
+        stop: Stop,
+        resource: impl Future<Output = T>,
+    ) -> Result<T> {
+        let request = Request::current(class, stop);
+        let _slot = self.take(class, stop).await?;
+        let check = |now| request.refusal(now, false);
+        Ok(request.wait(resource, Duration::MAX, check).await?)
+    }
+
+    /// Whether the current user's requests of this class wait by the hundred, and cannot all be in time.
+    pub fn is_losing_clients(&self, class: Class) -> bool {
+        let request = Request::current(class, Stop::Never);
+        self.0.lock().line.is_losing_clients(&request)
+    }
+
+    /// The number of requests that wait.
+    pub fn waiting(&self) -> usize {
+        self.0.lock().line.waiting()
+    }
+}
+
+/// A part of the resource. Dropping it gives it back.
+pub struct Slot {
+    slots: Slots,
+    id: Id,
+    /// An error while the request still waits, and after its refusal.
+    held_since: Result<Instant, Refusal>,
+}
+
+impl std::fmt::Debug for Slot {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Slot").field(&self.id).finish()
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        let mut state = self.slots.0.lock();
+        if let Ok(since) = self.held_since {
+            state.line.charge(self.id, now - since);
+        }
+        state.line.leave(self.id, self.held_since.err(), now);
+        state.hand_out(now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_api::code::Code;
+    use firn_replica::cancellation::Cancellation;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+    use crate::line::{deadline_after, record_user, user_id};
+
+    const CLASS: Class = Class::named("test");
+
+    fn take_all(slots: &Slots) -> Vec<Slot> {
+        std::iter::from_fn(|| slots.try_take(CLASS)).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_is_refused_before_its_deadline_and_a_patient_one_is_served() {
+        let slots = Slots::new(1);
+        let held = take_all(&slots);
+        let take = |milliseconds, stop| {
+            let client = Cancellation::default().with_deadline(Some(deadline_after(milliseconds)));
+            tokio::spawn(client.scope(slots.take(CLASS, stop)))
+        };
+        let patient = take(u64::MAX, Stop::WhenUnwanted);
+        let unstoppable = take(1, Stop::Never);
+        let hasty = timeout(Duration::from_millis(999), take(1_000, Stop::AtDeadline));
+        assert_eq!(
+            hasty.await.unwrap().unwrap().unwrap_err().code,
+            Code::Overloaded
+        );
+        sleep(Duration::from_secs(600)).await;
+        drop(held);
+        patient.await.unwrap().unwrap();
+        unstoppable.await.unwrap().unwrap();
+        assert_eq!(take_all(&slots).len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_user_cannot_take_the_slot_of_another() {
+        let slots = Slots::new(8);
+        let held = take_all(&slots);
+        assert_eq!(held.len(), 8);
+        let other = Cancellation::of_client(|| false);
+        record_user(&other, user_id("other"));
+        let take = || other.clone().scope(slots.take(CLASS, Stop::AtDeadline));
+        let _own = [take().await.unwrap(), take().await.unwrap()];
+        assert_eq!(take().await.unwrap_err().code, Code::Overloaded);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slot_is_not_lost_with_a_request_that_is_dropped() {
+        let slots = Slots::new(2);
+        let held = take_all(&slots);
+        let mut waiting = slots.take(CLASS, Stop::Never);
+        assert!(timeout(Duration::from_secs(1), &mut waiting).await.is_err());
+        drop(held);
+        assert_eq!(slots.waiting(), 0);
+        drop(waiting);
+        assert_eq!(take_all(&slots).len(), 2);
+    }
+}
