@@ -50,7 +50,7 @@ FIRN is the binary to measure, usually target/dist/firn.
   overload
           Print cells of the benchmark's part `overload`, as rates per second, and store nothing.
           Fails if a cell is void. Needs root. Of a kind that is not named, all are measured:
-            SET-UP     direct, timeout, tls, follower, shard, haproxy
+            SET-UP     direct, timeout, tls, follower, shard, haproxy, queue
             REQUEST    range-1k, range-10k, get, put
             LOAD       pause, or a multiple of the capacity such as 3x or 1.5x
             --cpu      The servers' share of their CPU, from 10 to 100 (default: by the request)

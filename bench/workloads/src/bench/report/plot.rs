@@ -113,6 +113,7 @@ fn style(system: &str) -> (&'static str, &'static str) {
         "FirnDB tls" => ("#009e73", "2 3"),
         "FirnDB follower" => ("#cc79a7", "8 3 2 3"),
         "FirnDB shard" => ("#404040", "4 4"),
+        "FirnDB queue" => ("#d55e00", "1 2"),
         _ => ("#e08000", "8 4"),
     }
 }

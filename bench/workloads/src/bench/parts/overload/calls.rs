@@ -67,7 +67,7 @@ impl Calls {
     pub(super) fn encode(&self, number: u64, left: Duration) -> String {
         let first = self.first_key(number);
         let (headers, mut request) = match self.setup {
-            Setup::Haproxy => {
+            Setup::Haproxy | Setup::Queue => {
                 let call = self.of_library(first);
                 (call.headers(self.client_id, number, left), call.request)
             }

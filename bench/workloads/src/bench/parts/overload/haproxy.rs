@@ -1,4 +1,4 @@
-//! haproxy with its defaults, so it does not tell the server that a client has left.
+//! haproxy in front of a server. With its defaults, it does not tell the server that a client has left.
 
 use std::fs;
 use std::process::Command;
@@ -9,9 +9,15 @@ use crate::bench::systems::{System, free_addresses};
 use crate::server::Server;
 
 pub(super) const PROGRAM: &str = "haproxy";
+/// The settings that `docs/reference/limits.md` advises.
+pub(super) const ADVISED: &str = "\
+    option abortonclose
+    timeout queue 200ms
+    default-server maxconn 256
+";
 
 /// The timeouts have no defaults. These are the ones of Debian's package.
-pub(super) fn start(backend: &str) -> Result<System> {
+pub(super) fn start(backend: &str, settings: &str) -> Result<System> {
     let address = free_addresses(1)?[0].to_string();
     let config = format!(
         "\
@@ -21,6 +27,7 @@ listen firn
     timeout client 50s
     timeout server 50s
     bind {address}
+    {settings}
     server firn {backend}
 "
     );

@@ -14,16 +14,19 @@ pub(crate) enum Setup {
     Shard,
     /// With the requests of the client libraries.
     Haproxy,
+    /// The same, through a haproxy that queues the excess itself, as the manual advises.
+    Queue,
 }
 
 impl Setup {
-    pub(crate) const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 7] = [
         Self::Direct,
         Self::Timeout,
         Self::Tls,
         Self::Follower,
         Self::Shard,
         Self::Haproxy,
+        Self::Queue,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -34,6 +37,7 @@ impl Setup {
             Self::Follower => "follower",
             Self::Shard => "shard",
             Self::Haproxy => "haproxy",
+            Self::Queue => "queue",
         }
     }
 

@@ -53,7 +53,8 @@ impl<'a> Turn<'a> {
     pub(super) fn begin(servers: &'a Servers, request: Request, cpu_percent: u64) -> Result<Self> {
         let entry = servers.entry()?;
         let proxy = match servers.setup {
-            Setup::Haproxy => Some(haproxy::start(&entry.http)?),
+            Setup::Haproxy => Some(haproxy::start(&entry.http, "")?),
+            Setup::Queue => Some(haproxy::start(&entry.http, haproxy::ADVISED)?),
             _ => None,
         };
         let front = proxy.as_ref().map_or(entry, |proxy| &proxy.nodes[0]);
