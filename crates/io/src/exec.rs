@@ -374,6 +374,8 @@ struct Lanes {
 
 /// Threads reserved for high-priority jobs: one for a flush, and one for a second flush or a timer.
 const HIGH_THREADS: usize = 2;
+/// What low-priority threads add to their nice value.
+const LOW_PRIORITY_NICE: i32 = 10;
 /// Threads for medium-priority jobs, which are rare.
 const MEDIUM_THREADS: usize = 1;
 
@@ -445,7 +447,7 @@ impl ThreadPool {
             let builder = thread::Builder::new().name(name_of(i));
             let run = move || {
                 if role == WorkerClass::Low {
-                    priority::lower();
+                    priority::lower(LOW_PRIORITY_NICE);
                 }
                 worker.work(role);
             };

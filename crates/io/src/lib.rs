@@ -21,7 +21,8 @@ pub mod fs;
 pub mod hangup;
 pub mod nowait;
 pub mod pages;
-mod priority;
+#[doc(hidden)]
+pub mod priority;
 pub mod read_gate;
 pub mod rng;
 pub mod stable_clock;

@@ -4,29 +4,32 @@
 )]
 //! OS scheduling priority of threads.
 
-/// Lowers the calling thread's priority. On Linux this adds 10 to its nice value, which leaves it about a tenth of a
-/// contended CPU. Does nothing on other platforms or if the call fails.
-pub(crate) fn lower() {
-    sys::lower();
+/// Lowers the calling thread's priority. On Linux this adds `increment` to its nice value. Beside a busy thread of
+/// normal priority, 5 leaves it a quarter of the CPU, and 10 a tenth. Does nothing on other platforms or if the call
+/// fails.
+pub fn lower(increment: i32) {
+    sys::lower(increment);
 }
 
 #[cfg(all(target_os = "linux", not(miri)))]
 mod sys {
-    /// Increment of the nice value.
-    const NICE_INCREMENT: libc::c_int = 10;
     /// The maximum nice value.
     const MAX_NICE: libc::c_int = 19;
 
-    pub(super) fn lower() {
+    pub(super) fn lower(increment: libc::c_int) {
         // SAFETY: the calls take no pointers. On Linux, id 0 means the calling thread, not the whole process.
         unsafe {
             let nice = libc::getpriority(libc::PRIO_PROCESS, 0);
-            let _ = libc::setpriority(libc::PRIO_PROCESS, 0, (nice + NICE_INCREMENT).min(MAX_NICE));
+            let _ = libc::setpriority(
+                libc::PRIO_PROCESS,
+                0,
+                nice.saturating_add(increment).min(MAX_NICE),
+            );
         }
     }
 }
 
 #[cfg(not(all(target_os = "linux", not(miri))))]
 mod sys {
-    pub(super) fn lower() {}
+    pub(super) fn lower(_increment: i32) {}
 }

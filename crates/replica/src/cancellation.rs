@@ -48,6 +48,10 @@ pub struct Connection {
     pub position: Instant,
     /// Its requests that are in a line, or are being served by one.
     pub requests: u32,
+    /// Whether its last request in a line was refused, or was stopped because its client had left.
+    pub was_refused: bool,
+    /// Whether its last request in a line was part of an overload there.
+    pub has_met_overload: bool,
 }
 
 struct State {
@@ -88,6 +92,8 @@ impl Cancellation {
             user: 0,
             position: Instant::now(),
             requests: 0,
+            was_refused: false,
+            has_met_overload: false,
         };
         Self::new(Source::Client(has_left, Mutex::new(connection)))
     }

@@ -10,17 +10,13 @@
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_cluster::Identity;
 use firn_peer::Tls;
-use firn_replica::transport::BoxFuture;
 use firn_service::{Core, durability_name};
-use hyper::server::conn::http1;
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -29,22 +25,16 @@ use crate::cluster::Cluster;
 use crate::cluster::guard;
 use crate::cluster::guard::removal::{self, Membership};
 use crate::config::Config;
-use crate::dialect::DialectHandler;
 use crate::drain::Phase;
-use crate::grpc::GrpcFrontend;
 use crate::http::HttpFrontend;
-use crate::net::listen::{Admission, ConnectionLimiter};
 pub use crate::serve::accept::ConnectionThreads;
-use crate::serve::accept::{
-    Builders, HttpListener, connection_runtime, serve_connection, until_dismissed,
-};
+use crate::serve::accept::{HttpListener, accept_http, connection_runtime};
 pub use crate::serve::check::{check, check_addresses};
 use crate::serve::dir_guard::DirGuard;
 pub use crate::serve::error::ServeError;
 pub use crate::serve::new_node::{check_bootstrap, check_new_database};
 pub use crate::serve::node::{check_rejoin, prepare_node, shard_data_warning};
 use crate::serve::node::{node_failed, prepare_rejoin};
-use crate::serve::raft_first::RaftFirst;
 use crate::serve::reload::{Reloader, Targets};
 pub use crate::serve::signals::termination;
 use crate::telemetry::logging;
@@ -58,6 +48,7 @@ mod check;
 mod dir_guard;
 mod early_http;
 mod error;
+mod first_request;
 mod http1_memory;
 mod http2_memory;
 pub mod join;
@@ -154,8 +145,11 @@ impl Server {
     /// Serves until `shutdown` resolves, then drains and closes the database.
     ///
     /// # Errors
-    /// If the log cannot be flushed at the end.
-    pub async fn run(self, shutdown: impl Future<Output = ()> + Send) -> Result<(), ServeError> {
+    /// If no thread can be started to accept connections, or the log cannot be flushed at the end.
+    pub async fn run(
+        mut self,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), ServeError> {
         let (stop, stopping) = watch::channel(Phase::Serving);
         // Every connection holds a sender, so `recv` returns when the last connection ends.
         let (alive, mut all_closed) = mpsc::channel::<()>(1);
@@ -166,29 +160,14 @@ impl Server {
         if let Some(backups) = &self.backups {
             backups.start(&self.frontend.metrics.tasks, &stopping);
         }
-        let timeouts = self.config.timeouts();
-        let mut builder = http1::Builder::new();
-        builder
-            .half_close(true)
-            .header_read_timeout(None)
-            .max_header_size(usize::try_from(self.config.header_bytes).unwrap_or(usize::MAX))
-            .max_buf_size(usize::try_from(self.config.header_bytes).unwrap_or(usize::MAX));
-        let legacy = || Arc::new(DialectHandler::beside_native(self.config.dialects.clone()));
-        let builders = Builders {
-            legacy: self.config.legacy_apis.then(legacy),
-            http1: builder,
-            config: Arc::new(self.config.clone()),
-            grpc: Arc::new(GrpcFrontend::new()),
-            open_http2: Arc::default(),
-        };
-        let runtime = connection_runtime(self.cluster.as_deref(), self.connection_threads);
-        let is_on_raft_thread = runtime.id() != Handle::current().id();
-        let raft_first = Arc::new(RaftFirst::default());
-        let refusal = self.listeners[0]
-            .handshake
-            .if_plaintext(crate::http::problem::unread());
-        let mut limiter =
-            ConnectionLimiter::new(&self.frontend.metrics, self.config.connections, refusal);
+        let acceptor = accept_http(
+            std::mem::take(&mut self.listeners),
+            &self.frontend,
+            &self.config,
+            connection_runtime(self.cluster.as_deref(), self.connection_threads),
+            &stopping,
+            &alive,
+        )?;
         let core = self.core.clone();
         let delay = self.config.drain_delay;
         let shutdown = async move {
@@ -199,74 +178,21 @@ impl Server {
                 tokio::time::sleep(delay).await;
             }
         };
-        tokio::pin!(shutdown);
-        let failed = node_failed(self.cluster.clone());
-        tokio::pin!(failed);
-        let replaced = Arc::clone(&self.dir_guard).replaced();
-        tokio::pin!(replaced);
         let mut failure = None;
-        let sockets: Vec<_> = self.listeners.iter().map(|it| &it.listener).collect();
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                () = &mut shutdown => break,
-                reason = &mut failed => {
-                    // Exit, because only a restart by the supervisor can recover the node.
-                    tracing::error!("this node has failed and is shutting down: {reason}");
-                    failure = Some(reason);
-                    break;
-                }
-                reason = &mut replaced => {
-                    tracing::error!("shutting down: {reason}");
-                    break;
-                }
-                accepted = limiter.accept(&sockets, self.core.store().pool()) => accepted,
-            };
-            let Some(admitted) = limiter.admit(accepted).await else {
-                continue;
-            };
-            let listener = &self.listeners[admitted.accepted.listener];
-            let frontend = Arc::clone(&self.frontend);
-            let departures = Arc::clone(&frontend.metrics.departures);
-            let socket = admitted.accepted.stream.as_raw_fd();
-            // A connection that opens later is told why with each request.
-            let may_be_dismissed =
-                self.cluster.is_some() && !self.core.shards().members.is_outcast();
-            let standing = may_be_dismissed.then(|| Arc::clone(self.core.store().standing()));
-            let place = match &admitted.admission {
-                Admission::WithinLimit(_) => None,
-                Admission::BeyondLimit(place) => Some(Arc::clone(place)),
-            };
-            let connection = serve_connection(
-                builders.clone(),
-                admitted,
-                (
-                    frontend,
-                    listener.dialect_handler.clone(),
-                    Arc::clone(&listener.handshake),
-                ),
-                timeouts,
-                stopping.clone(),
-                alive.clone(),
-            );
-            let mut connection: BoxFuture<'static, ()> = Box::pin(connection);
-            if is_on_raft_thread {
-                connection = Arc::clone(&raft_first).serve(connection);
+        tokio::select! {
+            biased;
+            () = shutdown => {}
+            reason = node_failed(self.cluster.clone()) => {
+                // Exit, because only a restart by the supervisor can recover the node.
+                tracing::error!("this node has failed and is shutting down: {reason}");
+                failure = Some(reason);
             }
-            let connection = departures.serve(socket, connection);
-            match (place, standing) {
-                (Some(place), _) => drop(runtime.spawn(place.hold_for(connection))),
-                (None, None) => drop(runtime.spawn(connection)),
-                (None, Some(standing)) => {
-                    drop(runtime.spawn(until_dismissed(standing, connection)))
-                }
-            }
+            reason = Arc::clone(&self.dir_guard).replaced() => tracing::error!("shutting down: {reason}"),
         }
         let Self {
             config,
             core,
             cluster,
-            listeners,
             backups,
             dir_guard,
             ..
@@ -293,8 +219,7 @@ impl Server {
                 Err(error) => tracing::warn!(%error, "cannot transfer leadership"),
             }
         }
-        drop(limiter);
-        drop(listeners);
+        drop(acceptor);
         let _ = stop.send(Phase::Draining);
         drop((alive, stopping));
         let draining = tokio::time::Instant::now();

@@ -90,6 +90,11 @@ impl Loopback {
         }
     }
 
+    #[cfg(all(test, target_os = "linux"))]
+    pub(crate) fn metrics(&self) -> Arc<Metrics> {
+        Arc::clone(&self.frontend.metrics)
+    }
+
     /// Switches the front end to `dialect`.
     #[must_use]
     pub fn with_dialect(self, dialect: Dialect) -> Self {

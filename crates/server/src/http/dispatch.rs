@@ -11,6 +11,7 @@ use firn_service::DEFAULT_NAMESPACE;
 use firn_service::access::Requirement;
 use firn_service::access::rate_limit::Client;
 use firn_service::error::{Error, Result};
+use firn_service::line::client_wait;
 use firn_service::shard::KeyLocation;
 use firn_service::standing::Action;
 use http::header::{
@@ -186,7 +187,13 @@ impl RequestHandler {
         if let Some(is_misrouted) = is_misrouted {
             *is_misrouted = routing::is_misrouted(&handler.service, &parts.headers);
         }
-        let hints = Hints::of(&parts.headers, running.socket_wait())?;
+        let hints = Hints::of(&parts.headers, || {
+            // Asking the kernel would be too expensive for a get.
+            if matches!(target, Some(Target::Range { .. })) {
+                return client_wait().max(running.socket_wait());
+            }
+            running.socket_wait()
+        })?;
         let work = pin!(handler.dispatch(parts, target, body, running));
         if hints.deadline.is_none() && !hints.concerns_transactions {
             return work.await;

@@ -19,12 +19,12 @@ pub(super) struct Hints {
 
 impl Hints {
     /// Reads the headers of a request that has `waited` in its socket. Fails if its deadline has passed there.
-    pub(super) fn of(request: &HeaderMap, waited: Duration) -> Result<Self> {
+    pub(super) fn of(request: &HeaderMap, waited: impl Fn() -> Duration) -> Result<Self> {
         let mut hints = Self::default();
         // Comparing a request's few names is cheaper than three lookups.
         for (name, value) in request {
             match name.as_str() {
-                KV_TIMEOUT => hints.deadline = Some(deadline_of(value, waited)?),
+                KV_TIMEOUT => hints.deadline = Some(deadline_of(value, waited())?),
                 KV_TRANSACTION | KV_MAX_WAIT => hints.concerns_transactions = true,
                 _ => {}
             }

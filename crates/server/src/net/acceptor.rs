@@ -1,41 +1,76 @@
-//! Keeps new connections from crowding out the open ones.
+#![allow(
+    unsafe_code,
+    reason = "tokio cannot check that a registered descriptor stays open"
+)]
+//! Accepts the connections of a front end, on a thread of its own.
 //!
-//! A request on a new connection costs about three times as much as one on an open connection. After a pause, every
-//! client has timed out and connects again. A server at half of its capacity then never catches up: it answers clients
-//! that have left, while the next ones time out (a *metastable failure*). Two things prevent that:
+//! Usually a connection starts at once. Under overload, the event loops take new ones only at a [pace](super::pace).
+//! The acceptor still takes them from the kernel's backlog, because that serves strictly in order, and would hand out
+//! only clients that have left. It looks at their first bytes, without reading them:
 //!
-//! 1. Only so many new connections wait for the event loops at a time, and very few once clients are leaving. The
-//!    others stay in the kernel's backlog, where they cost nothing, so the open connections are still served in time.
-//! 2. While that backlog stands, it follows the rule of a [line](firn_service::line). A client that has given up gets a
-//!    fixed refusal, unparsed. From then on, a connection is late when it has used half of its time, because it may
-//!    have to wait again. It is refused if it has stated that time, and deferred if the time is an estimate.
+//! ```text
+//!  backlog ─┬─ its client has given up ─► a fixed refusal, unparsed
+//!           ├─ a probe ─────────────────► starts at once
+//!           └─ any other ─► line ─┬─────► starts at the pace
+//!                                 └─────► the refusal, if it comes too late
+//! ```
+//!
+//! Even a refusal costs half as much as a get. At twice its capacity, a server that refused all excess would have no
+//! time for anything else. So this thread has a lower priority, and gets a quarter of a CPU that others want. What it
+//! cannot take stays in the backlog, or is dropped by the kernel, which costs nothing.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::num::NonZero;
 use std::os::fd::AsRawFd as _;
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
-use firn_api::http::KV_TIMEOUT;
+use firn_api::code::Code;
 use firn_io::hangup::last_heard;
-use firn_service::budget::MAX_STALL;
-use firn_service::line::{Estimate, deferral, has_given_up};
-use socket2::SockRef;
-use tokio::net::TcpListener;
-use tokio::sync::mpsc;
-use tokio::task::coop::consume_budget;
+use firn_service::line::{Arrival, Class, ConnectionKind, ConnectionLine, has_given_up};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// The backlog stands if it was not empty for so many connections. At least as many may wait for the event loops.
+use crate::net::listen::{AcceptErrors, Admission, ConnectionLimiter, set_options};
+use crate::net::pace::{MAX_SLEEP, Pace, Start};
+use crate::telemetry::metrics::Metrics;
+
+/// What the thread adds to its nice value.
+const NICE_INCREMENT: i32 = 5;
+/// The backlog *stands* if it was not empty for this many connections. As many are accepted for each start.
 const BATCH: usize = 32;
-/// The event loops are behind if a new connection has waited for them for so long.
-const MAX_LOOP_DELAY: Duration = Duration::from_millis(80);
-/// While clients are leaving, only so many may wait there.
-const SMALL_BATCH: usize = 4;
 /// Enough for the head of a usual request.
 const HEAD_BYTES: usize = 2 << 10;
+/// The client of a longer request may see a reset in place of its refusal.
+const MAX_DISCARDED_BYTES: u64 = 256 << 10;
+
+/// What the first bytes of a connection say about its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FirstRequest {
+    pub(crate) class: Class,
+    /// It must not wait, like a probe.
+    pub(crate) is_urgent: bool,
+    pub(crate) timeout: Option<Duration>,
+}
+
+/// What the acceptor needs to know about a front end.
+#[derive(Debug)]
+pub(crate) struct Settings {
+    /// Its label in the metrics.
+    pub(crate) proto: &'static str,
+    pub(crate) inspect: fn(&[u8]) -> FirstRequest,
+    /// The reply to a connection that comes too late. `None` with TLS.
+    pub(crate) refusal: Option<String>,
+    pub(crate) max_connections: u64,
+    pub(crate) metrics: Arc<Metrics>,
+}
 
 /// A connection that was taken from the backlog.
 #[derive(Debug)]
@@ -44,297 +79,305 @@ pub(crate) struct Accepted {
     pub(crate) peer: SocketAddr,
     /// The index of its listener.
     pub(crate) listener: usize,
-    /// How long its request is known to have waited.
-    pub(crate) waited: Duration,
+    pub(crate) admission: Admission,
+    /// When its request reached this machine, if that has waited here, and states a timeout.
+    pub(crate) arrived: Option<Instant>,
+    kind: ConnectionKind,
 }
 
-/// Counts a connection that its event loop has not run yet.
+/// Passes a connection to an event loop.
+pub(crate) type Serve = Box<dyn FnMut(Accepted, Start) + Send>;
+
+/// The thread. Dropping this closes the listeners, and the connections that have not started.
 #[derive(Debug)]
-pub(crate) struct Starting {
-    since: Instant,
-    started: mpsc::UnboundedSender<Duration>,
+pub(crate) struct AcceptorThread {
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<io::Result<()>>>,
 }
 
-impl Starting {
-    /// Waits until the event loop has served the connections that are ready now.
-    pub(crate) async fn wait(self) {
-        tokio::task::yield_now().await;
+impl AcceptorThread {
+    /// Starts to accept from `listeners`.
+    pub(crate) fn spawn(
+        listeners: Vec<tokio::net::TcpListener>,
+        settings: Settings,
+        serve: Serve,
+    ) -> io::Result<Self> {
+        let (stop, stopped) = oneshot::channel();
+        let (ready, is_ready) = std::sync::mpsc::channel();
+        let run = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            runtime.block_on(async {
+                let mut acceptor = Acceptor::new(listeners, settings, serve)?;
+                // The receiver is waiting for this.
+                let _ = ready.send(());
+                firn_io::priority::lower(NICE_INCREMENT);
+                tokio::select! {
+                    biased;
+                    _ = stopped => Ok(()),
+                    () = acceptor.run() => Ok(()),
+                }
+            })
+        };
+        let thread = std::thread::Builder::new()
+            .name("firn-accept".into())
+            .spawn(run)?;
+        if is_ready.recv().is_err() {
+            let error = thread.join().ok().and_then(io::Result::err);
+            return Err(error.unwrap_or_else(|| io::Error::other("the acceptor has panicked")));
+        }
+        Ok(Self {
+            stop: Some(stop),
+            thread: Some(thread),
+        })
     }
 }
 
-impl Drop for Starting {
+impl Drop for AcceptorThread {
+    /// Waits for the thread, so that the ports are free afterwards.
     fn drop(&mut self) {
-        // This fails if the backlog has stopped waiting.
-        let _ = self.started.send(self.since.elapsed());
+        self.stop = None;
+        if let Some(thread) = self.thread.take() {
+            // A panic has been logged.
+            let _ = thread.join();
+        }
     }
 }
 
-/// The backlog of a front end's listeners.
-#[derive(Debug)]
-pub(crate) struct Backlog {
-    /// `None` with TLS.
-    refusal: Option<String>,
-    starting: usize,
-    started: (
-        mpsc::UnboundedSender<Duration>,
-        mpsc::UnboundedReceiver<Duration>,
-    ),
-    /// How long the last of those has waited.
-    loop_delay: Duration,
+/// Moves a listener to the current runtime. Unlike tokio's own, it accepts without registering the connection there.
+fn register(listener: tokio::net::TcpListener) -> io::Result<AsyncFd<TcpListener>> {
+    let listener = listener.into_std()?;
+    // SAFETY: the listener owns its descriptor, and nothing replaces the listener.
+    Ok(unsafe { AsyncFd::register_with_interest(listener, Interest::READABLE) }?)
+}
+
+fn kind_of(peer: SocketAddr, request: Option<FirstRequest>) -> ConnectionKind {
+    let class = request.map_or(Class::named("silent"), |request| request.class);
+    ConnectionKind::new(peer.ip(), class)
+}
+
+struct Acceptor {
+    listeners: Vec<AsyncFd<TcpListener>>,
+    settings: Settings,
+    serve: Serve,
+    limiter: ConnectionLimiter,
+    errors: AcceptErrors,
+    pace: Arc<Pace>,
     /// The connections since the backlog was last empty.
     accepted_in_a_row: usize,
-    estimate: Estimate,
-    /// With the end of each deferral.
-    deferred: VecDeque<(Instant, Accepted)>,
+    /// Connections whose request has not arrived yet, with the time at which they join the line anyway.
+    silent: VecDeque<(Instant, Accepted)>,
+    line: ConnectionLine<Accepted>,
 }
 
-impl Backlog {
-    pub(crate) fn new(refusal: Option<String>) -> Self {
-        Self {
-            refusal,
-            starting: 0,
-            loop_delay: Duration::ZERO,
-            started: mpsc::unbounded_channel(),
+impl Acceptor {
+    fn new(
+        listeners: Vec<tokio::net::TcpListener>,
+        settings: Settings,
+        serve: Serve,
+    ) -> io::Result<Self> {
+        let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+        Ok(Self {
+            listeners: listeners
+                .into_iter()
+                .map(register)
+                .collect::<io::Result<_>>()?,
+            limiter: ConnectionLimiter::new(&settings.metrics, settings.max_connections),
+            settings,
+            serve,
+            errors: AcceptErrors::default(),
+            pace: Pace::new(cpus as u32),
             accepted_in_a_row: 0,
-            estimate: Estimate::default(),
-            deferred: VecDeque::new(),
-        }
+            silent: VecDeque::new(),
+            line: ConnectionLine::default(),
+        })
     }
 
-    /// Counts a connection that is passed to an event loop.
-    pub(crate) fn start(&mut self) -> Starting {
-        self.starting += 1;
-        Starting {
-            since: Instant::now(),
-            started: self.started.0.clone(),
-        }
-    }
-
-    /// How many new connections may wait for the event loops, beside `open` ones.
-    fn max_starting(&self, open: usize) -> usize {
-        if self.estimate.get(Instant::now()).is_some() {
-            // Clients are leaving. If the open connections got too little time, their clients would leave too.
-            SMALL_BATCH
-        } else if self.loop_delay > MAX_LOOP_DELAY {
-            BATCH
-        } else {
-            BATCH + open / 2
-        }
-    }
-
-    /// Waits for the next connection to serve, if `open` of `limit` connections are open. Cancel-safe.
-    pub(crate) async fn next(
-        &mut self,
-        listeners: &[&TcpListener],
-        open: usize,
-        limit: usize,
-    ) -> io::Result<Accepted> {
-        while !self.started.1.is_empty() || self.starting >= self.max_starting(open) {
-            if let Ok(Some(delay)) = tokio::time::timeout(MAX_STALL, self.started.1.recv()).await {
-                self.loop_delay = delay;
-                self.starting -= 1;
-            } else {
-                // An event loop that is stuck must not keep connections from the others.
-                self.started = mpsc::unbounded_channel();
-                self.starting = 0;
+    async fn run(&mut self) {
+        loop {
+            let has_more = self.accept_batch().await;
+            let has_started = self.serve_line();
+            if !self.has_waiting() {
+                poll_fn(|cx| self.poll_readable(cx)).await;
+            } else if !has_more && !has_started {
+                // Waking up for each new connection would cost more than refusing it.
+                self.pace.sleep_until_start();
             }
+            if has_more || self.has_waiting() {
+                // The runtime learns of new connections, and of the order to stop, only when this task lets it.
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    fn has_waiting(&self) -> bool {
+        !self.line.is_empty() || !self.silent.is_empty()
+    }
+
+    /// At the limit, a further connection would be refused, although those that wait may soon make room for it.
+    fn may_accept(&self) -> bool {
+        !self.has_waiting() || !self.limiter.is_full()
+    }
+
+    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let is_readable = |listener: &AsyncFd<_>| listener.poll_read_ready(cx).is_ready();
+        if self.listeners.iter().any(is_readable) {
+            return Poll::Ready(());
+        }
+        Poll::Pending
+    }
+
+    /// Returns whether there may be more to accept now.
+    async fn accept_batch(&mut self) -> bool {
+        for _ in 0..BATCH {
+            if !self.may_accept() {
+                return false;
+            }
+            let Poll::Ready((listener, accepted)) = self.try_accept() else {
+                self.accepted_in_a_row = 0;
+                return false;
+            };
+            self.accepted_in_a_row += 1;
+            match accepted {
+                Ok((stream, peer)) => self.receive(stream, peer, listener).await,
+                Err(error) => {
+                    let metrics = &*self.settings.metrics;
+                    self.errors.record(&error, Some(metrics)).await;
+                    break;
+                }
+            }
+        }
+        true
+    }
+
+    /// Takes a connection from a backlog, and also returns the index of its listener.
+    fn try_accept(&self) -> Poll<(usize, io::Result<(TcpStream, SocketAddr)>)> {
+        // The first listener changes each time, so that a busy one does not starve the others.
+        for offset in 0..self.listeners.len() {
+            let index = (self.accepted_in_a_row + offset) % self.listeners.len();
+            match self.listeners[index].try_io(Interest::READABLE, TcpListener::accept) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                accepted => return Poll::Ready((index, accepted)),
+            }
+        }
+        Poll::Pending
+    }
+
+    async fn receive(&mut self, stream: TcpStream, peer: SocketAddr, listener: usize) {
+        let now = Instant::now();
+        let is_crowded = self.accepted_in_a_row > BATCH || self.has_waiting();
+        let mut arrived = now;
+        if is_crowded {
+            let heard = last_heard(stream.as_raw_fd()).unwrap_or_default();
+            if has_given_up(heard) {
+                return self.refuse(&stream);
+            }
+            arrived = now.checked_sub(heard.since_data).unwrap_or(now);
+        }
+        if let Err(error) = stream.set_nonblocking(true) {
+            return tracing::warn!(%error, "cannot serve a connection");
+        }
+        let Some(admission) = self.limiter.admit().await else {
+            return;
+        };
+        // There are only a few places beyond the limit.
+        let is_beyond_limit = matches!(admission, Admission::BeyondLimit(_));
+        let request = self.inspect(&stream);
+        let accepted = Accepted {
+            stream,
+            peer,
+            listener,
+            admission,
+            arrived: None,
+            kind: kind_of(peer, request),
+        };
+        if is_beyond_limit || !is_crowded && self.pace.may_start_any(now) {
+            self.start(accepted);
+        } else if request.is_some() {
+            self.join(accepted, request, arrived);
+        } else {
+            self.silent.push_back((now + MAX_SLEEP, accepted));
+        }
+    }
+
+    /// Looks at the first bytes of a connection. `None` if there are none yet.
+    fn inspect(&self, stream: &TcpStream) -> Option<FirstRequest> {
+        let mut head = [0; HEAD_BYTES];
+        let count = stream.peek(&mut head).ok()?;
+        Some((self.settings.inspect)(&head[..count]))
+    }
+
+    fn join(&mut self, mut accepted: Accepted, request: Option<FirstRequest>, arrived: Instant) {
+        if request.is_some_and(|request| request.is_urgent) {
+            return self.start(accepted);
+        }
+        let timeout = request.and_then(|request| request.timeout);
+        if timeout.is_some() {
+            accepted.arrived = Some(arrived);
+        }
+        let arrival = Arrival {
+            socket: accepted.stream.as_raw_fd(),
+            kind: accepted.kind,
+            arrived,
+            timeout,
+        };
+        if let Err(accepted) = self.line.join(arrival, accepted) {
+            self.refuse(&accepted.stream);
+        }
+    }
+
+    /// Refuses the connections that are too late, and starts one if the pace allows it. Returns whether it has.
+    fn serve_line(&mut self) -> bool {
+        let now = Instant::now();
+        let has_room = self.line.is_empty() && self.pace.may_start_any(now);
+        while let Some((_, mut accepted)) =
+            self.silent.pop_front_if(|(end, _)| has_room || now >= *end)
+        {
+            let request = self.inspect(&accepted.stream);
+            accepted.kind = kind_of(accepted.peer, request);
+            self.join(accepted, request, now);
+        }
+        while let Some(accepted) = self.line.take_overdue(now) {
+            self.refuse(&accepted.stream);
         }
         loop {
-            consume_budget().await;
-            let is_full = open + self.deferred.len() >= limit;
-            let (accepted, was_deferred) =
-                poll_fn(|cx| self.poll_next(listeners, is_full, cx)).await?;
-            if !was_deferred && self.accepted_in_a_row <= BATCH {
-                return Ok(accepted);
-            }
-            if let Some(accepted) = self.judge(accepted, was_deferred) {
-                return Ok(accepted);
+            let now = Instant::now();
+            let may_start = |kind| self.pace.may_start(kind, now);
+            match self.line.take_next(now, may_start) {
+                Some(Ok(accepted)) => {
+                    self.start(accepted);
+                    return true;
+                }
+                Some(Err(accepted)) => self.refuse(&accepted.stream),
+                None => return false,
             }
         }
     }
 
-    /// Takes a connection, and says whether it was deferred.
-    fn poll_next(
-        &mut self,
-        listeners: &[&TcpListener],
-        is_full: bool,
-        cx: &mut Context<'_>,
-    ) -> Poll<io::Result<(Accepted, bool)>> {
-        if let Some((_, accepted)) = self
-            .deferred
-            .pop_front_if(|(end, _)| is_full || Instant::now() >= *end)
-        {
-            return Poll::Ready(Ok((accepted, true)));
-        }
-        self.accepted_in_a_row += 1;
-        // The first listener changes each time, so that a busy one does not starve the others.
-        for offset in 0..listeners.len() {
-            let listener = (self.accepted_in_a_row + offset) % listeners.len();
-            if let Poll::Ready((stream, peer)) = poll_accept(listeners[listener], cx)? {
-                let accepted = Accepted {
-                    stream,
-                    peer,
-                    listener,
-                    waited: Duration::ZERO,
-                };
-                return Poll::Ready(Ok((accepted, false)));
-            }
-        }
-        self.accepted_in_a_row = 0;
-        match self.deferred.pop_back() {
-            Some((_, accepted)) => Poll::Ready(Ok((accepted, true))),
-            None => Poll::Pending,
-        }
-    }
-
-    /// Returns the connection, unless it is refused or deferred.
-    fn judge(&mut self, mut accepted: Accepted, was_deferred: bool) -> Option<Accepted> {
-        let now = Instant::now();
-        let Some(heard) = last_heard(accepted.stream.as_raw_fd()) else {
-            return Some(accepted);
-        };
-        let age = heard.since_data;
-        if has_given_up(heard) {
-            if !was_deferred {
-                self.estimate
-                    .record(age - heard.since_close.unwrap_or_default(), now);
-            }
-            self.refuse(&accepted.stream);
-            return None;
-        }
-        let mut head = [0; HEAD_BYTES];
-        let count = accepted.stream.peek(&mut head).unwrap_or(0);
-        if is_urgent(&head[..count]) {
-            return Some(accepted);
-        }
-        if let Some(timeout) = timeout_in(&head[..count]) {
-            if age > timeout {
-                self.estimate.record(timeout, now);
-            }
-            if age > timeout / 2 && self.estimate.get(now).is_some() {
-                self.refuse(&accepted.stream);
-                return None;
-            }
-            accepted.waited = age;
-        } else if !was_deferred
-            && let Some(timeout) = self.estimate.get(now)
-            && let Some(time) = deferral(age, timeout, timeout / 2)
-        {
-            self.deferred.push_back((now + time, accepted));
-            return None;
-        }
-        Some(accepted)
+    fn start(&mut self, accepted: Accepted) {
+        set_options(&accepted.stream);
+        let start = self.pace.start(accepted.kind, Instant::now());
+        (self.serve)(accepted, start);
     }
 
     /// Answers a client, which may have closed only its sending half. Errors mean that it is gone.
     fn refuse(&self, mut stream: &TcpStream) {
-        if let Some(refusal) = &self.refusal {
-            // Closing with unread input would reset the connection.
-            let _ = stream.read(&mut [0; HEAD_BYTES]);
-            // The refusal and the close then share one packet.
-            #[cfg(target_os = "linux")]
-            let _ = SockRef::from(stream).set_tcp_cork(true);
-            let _ = stream.write(refusal.as_bytes());
-        }
-    }
-}
-
-/// Accepts a connection. If one is waiting, this saves registering it with the runtime, which may never serve it.
-fn poll_accept(
-    listener: &TcpListener,
-    cx: &mut Context<'_>,
-) -> Poll<io::Result<(TcpStream, SocketAddr)>> {
-    if let Ok((socket, peer)) = SockRef::from(listener).accept()
-        && let Some(peer) = peer.as_socket()
-    {
-        let stream = TcpStream::from(socket);
-        stream.set_nonblocking(true)?;
-        return Poll::Ready(Ok((stream, peer)));
-    }
-    let (stream, peer) = ready!(listener.poll_accept(cx))?;
-    Poll::Ready(Ok((stream.into_std()?, peer)))
-}
-
-/// Whether these are the first bytes of a probe, or of a request that operators and other nodes need under overload.
-pub(crate) fn is_urgent(input: &[u8]) -> bool {
-    const PATHS: [&str; 5] = ["/livez", "/readyz", "/health", "/metrics", "/v1/cluster"];
-    let path = input.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
-    PATHS
-        .iter()
-        .any(|urgent| path.starts_with(urgent.as_bytes()))
-}
-
-/// The `KV-Timeout` in the first bytes of a request.
-fn timeout_in(input: &[u8]) -> Option<Duration> {
-    let mut lines = input.split_inclusive(|byte| *byte == b'\n');
-    if !lines.next()?.ends_with(b" HTTP/1.1\r\n") {
-        return None;
-    }
-    for line in lines {
-        // The head ends with a line that has no colon.
-        let (name, value) = str::from_utf8(line)
-            .ok()?
-            .strip_suffix("\r\n")?
-            .split_once(':')?;
-        if name.eq_ignore_ascii_case(KV_TIMEOUT) {
-            return value.trim().parse().ok().map(Duration::from_millis);
-        }
-    }
-    None
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_whole_header_states_a_timeout() {
-        let head = "PUT / HTTP/1.1\r\nHost: a\r\n";
-        let timeout = |rest| timeout_in(format!("{head}{rest}").as_bytes());
-        assert_eq!(
-            timeout("KV-Timeout: 250\r\n"),
-            Some(Duration::from_millis(250))
-        );
-        assert_eq!(timeout("KV-Timeout: 25"), None);
-        assert_eq!(timeout("\r\nKV-Timeout: 250\r\n"), None);
-        assert_eq!(timeout_in(b"PING\r\nKV-Timeout: 250\r\n"), None);
-    }
-
-    #[cfg(target_os = "linux")]
-    #[tokio::test]
-    async fn a_standing_backlog_refuses_clients_that_gave_up_or_are_too_late() {
-        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-        use tokio::net::TcpStream;
-
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let send = async |header: &str| {
-            let mut client = TcpStream::connect(listener.local_addr().unwrap())
-                .await
-                .unwrap();
-            let request = format!("GET / HTTP/1.1\r\n{header}\r\n\r\n");
-            client.write_all(request.as_bytes()).await.unwrap();
-            client
+        let Settings { proto, metrics, .. } = &self.settings;
+        metrics
+            .requests_of(proto, "other", Code::Overloaded.name())
+            .inc();
+        let Some(refusal) = &self.settings.refusal else {
+            return;
         };
-        let mut served = Vec::new();
-        for _ in 0..BATCH {
-            served.push(send("Host: a").await);
-        }
-        let mut refused = [send("Host: a").await, send("KV-Timeout: 1").await];
-        served.push(send("KV-Timeout: 9999999").await);
-        served.push(send("Host: a").await);
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        // The first is taken before the backlog stands.
-        served[0].shutdown().await.unwrap();
-        refused[0].shutdown().await.unwrap();
-        let mut backlog = Backlog::new(Some("busy".into()));
-        for client in &served {
-            let accepted = backlog.next(&[&listener], 0, usize::MAX).await.unwrap();
-            assert_eq!(accepted.peer, client.local_addr().unwrap());
-        }
-        for mut client in refused {
-            let mut reply = String::new();
-            client.read_to_string(&mut reply).await.unwrap();
-            assert_eq!(reply, "busy");
-        }
+        // Closing with unread input would reset the connection. The client has closed, or the socket does not block.
+        let _ = io::copy(&mut stream.take(MAX_DISCARDED_BYTES), &mut io::sink());
+        // The refusal and the close then share one packet.
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(stream).set_tcp_cork(true);
+        let _ = stream.write(refusal.as_bytes());
     }
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests;

@@ -21,7 +21,7 @@ use crate::task_health::Task;
 use crate::telemetry::metrics::Metrics;
 
 /// The label `proto` of the metrics.
-const PROTO: &str = "resp";
+pub(super) const PROTO: &str = "resp";
 
 pub(super) fn settings_of(config: &Config, port: u16) -> Settings {
     Settings {

@@ -19,16 +19,17 @@ use firn_resp::Frontend;
 use firn_resp::connection::Accepted;
 use firn_resp::stats::ThreadCounters;
 use firn_service::Core;
-use firn_service::line::too_late;
+use firn_service::line::{Class, too_late};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::drain::{Phase, reached};
-use crate::net::backlog::Starting;
+use crate::net::acceptor::{AcceptorThread, FirstRequest, Serve, Settings};
 use crate::net::handshake::{self, Handshake};
-use crate::net::listen::{Admission, ConnectionLimiter, ConnectionSlot};
+use crate::net::listen::{Admission, ConnectionSlot};
+use crate::net::pace::Start;
 use crate::net::stream::Stream;
 use crate::resp::host::settings_of;
 use crate::resp::watchdog::Heartbeat;
@@ -125,45 +126,55 @@ impl RespFrontend {
         } else {
             spawn_data_tasks(&frontend, &metrics, heartbeats, deadlines_dir, &phase);
         }
-        let mut next_worker = 0;
         let error = too_late();
         let refusal = format!("-{} {}\r\n", error.code.resp_prefix(), error.detail);
-        let mut limiter =
-            ConnectionLimiter::new(&metrics, max_clients, handshake.if_plaintext(&refusal));
-        let listeners = [&listener];
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                () = reached(&mut phase, Phase::Draining) => break,
-                accepted = limiter.accept(&listeners, frontend.core().store().pool()) => accepted,
-            };
-            let Some(admitted) = limiter.admit(accepted).await else {
-                continue;
-            };
-            let stream = admitted.accepted.stream;
-            let slot = match admitted.admission {
-                Admission::WithinLimit(slot) => slot,
-                Admission::BeyondLimit(place) => {
-                    let handshake = Arc::clone(&handshake);
-                    tasks::spawn(
-                        place.hold_for(async move { handshake.refuse(stream, TOO_MANY).await }),
-                    );
-                    continue;
-                }
-            };
-            let worker = &workers[next_worker % workers.len()];
-            next_worker += 1;
-            // Cannot fail: a worker runs as long as this sender exists.
-            let _ = worker.send((stream, admitted.starting, slot, alive.clone()));
+        let settings = Settings {
+            proto: host::PROTO,
+            inspect: |_| FirstRequest {
+                class: Class::named("redis"),
+                is_urgent: false,
+                timeout: None,
+            },
+            refusal: handshake.if_plaintext(&refusal),
+            max_connections: max_clients,
+            metrics,
+        };
+        let serve = distribute(workers, handshake, alive.clone());
+        let acceptor = AcceptorThread::spawn(vec![listener], settings, serve);
+        if let Err(error) = &acceptor {
+            tracing::error!(%error, "cannot start a thread to accept RESP connections");
         }
-        drop(workers);
-        drop(limiter);
-        drop(listener);
+        reached(&mut phase, Phase::Draining).await;
+        drop(acceptor);
         frontend.drain();
         drop(alive);
         reached(&mut phase, Phase::Aborting).await;
         frontend.abort();
     }
+}
+
+/// Passes new connections to the workers in rotation.
+fn distribute(
+    workers: Vec<mpsc::UnboundedSender<Incoming>>,
+    handshake: Arc<Handshake>,
+    alive: mpsc::Sender<()>,
+) -> Serve {
+    let mut next_worker = 0;
+    Box::new(move |accepted, start| {
+        let stream = accepted.stream;
+        match accepted.admission {
+            Admission::WithinLimit(slot) => {
+                next_worker = (next_worker + 1) % workers.len();
+                // Cannot fail: a worker runs as long as this sender exists.
+                let _ = workers[next_worker].send((stream, start, slot, alive.clone()));
+            }
+            Admission::BeyondLimit(place) => {
+                let handshake = Arc::clone(&handshake);
+                let refusal = async move { handshake.refuse(stream, TOO_MANY).await };
+                tasks::spawn(place.hold_for(refusal));
+            }
+        }
+    })
 }
 
 /// Resolves when shutdown begins.
@@ -210,33 +221,19 @@ fn spawn_sentinel_tasks(frontend: &Frontend, metrics: &Metrics, phase: &watch::R
     task.spawn(|_| until_draining(phase.clone(), work));
 }
 
-async fn serve_stream(
-    frontend: &Frontend,
-    metrics: &Metrics,
-    stream: Stream,
-    counters: Arc<ThreadCounters>,
-) {
+async fn serve_stream(frontend: &Frontend, stream: Stream, counters: Arc<ThreadCounters>) {
     let name = |address: std::net::SocketAddr| address.to_string();
-    let socket = stream.socket().as_raw_fd();
     let client = Accepted {
         address: stream.socket().peer_addr().map(name).unwrap_or_default(),
         local_address: stream.socket().local_addr().map(name).unwrap_or_default(),
         certificate_name: stream.certificate_name(),
         stream: Box::new(stream),
     };
-    let connection = frontend.serve(client, counters);
-    Arc::clone(&metrics.departures)
-        .serve(socket, connection)
-        .await;
+    frontend.serve(client, counters).await;
 }
 
 /// An accepted socket for a worker, with its connection slot and its shutdown guard.
-type Incoming = (
-    std::net::TcpStream,
-    Starting,
-    ConnectionSlot,
-    mpsc::Sender<()>,
-);
+type Incoming = (std::net::TcpStream, Start, ConnectionSlot, mpsc::Sender<()>);
 
 /// Starts a worker thread. It runs until the returned sender is dropped and its connections have closed.
 fn start_worker(
@@ -258,14 +255,15 @@ fn start_worker(
         loop {
             tokio::select! {
                 next = receiver.recv() => {
-                    let Some((stream, starting, slot, alive)) = next else { break };
+                    let Some((stream, start, slot, alive)) = next else { break };
                     let frontend = frontend.clone();
                     let metrics = Arc::clone(&metrics);
                     let handshake = Arc::clone(&handshake);
                     let counters = Arc::clone(&counters);
                     let mut phase = phase.clone();
-                    connections.spawn(async move {
-                        starting.wait().await;
+                    let socket = stream.as_raw_fd();
+                    let departures = Arc::clone(&metrics.departures);
+                    let connection = Box::pin(async move {
                         let begin = async { handshake.begin(TcpStream::from_std(stream)?).await };
                         let handshake_result = tokio::select! {
                             biased;
@@ -273,12 +271,13 @@ fn start_worker(
                             () = reached(&mut phase, Phase::Draining) => return,
                         };
                         match handshake_result {
-                            Ok(stream) => serve_stream(&frontend, &metrics, stream, counters).await,
+                            Ok(stream) => serve_stream(&frontend, stream, counters).await,
                             Err(error) => metrics.handshake_failed(&error),
                         }
                         drop(slot);
                         drop(alive);
                     });
+                    connections.spawn(departures.serve(socket, start.run(connection)));
                 }
                 Some(_) = connections.join_next() => {}
             }

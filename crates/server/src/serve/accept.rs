@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 use std::num::NonZero;
+use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_replica::transport::BoxFuture;
 use firn_service::request::watch::WatchClient;
 use firn_service::standing::Standing;
 use hyper::server::conn::http1;
@@ -20,15 +22,18 @@ use crate::dialect::{DialectHandler, Session};
 use crate::drain::{Phase, reached};
 use crate::grpc::{self, GrpcFrontend};
 use crate::http::route::is_legacy_path;
-use crate::http::{HttpFrontend, RequestHandler};
+use crate::http::{HttpFrontend, RequestHandler, problem};
 use crate::http2::{self, AnyBody, Replies};
-use crate::net::backlog::Accepted;
+use crate::net::acceptor::{Accepted, AcceptorThread, Settings};
 use crate::net::handshake::Handshake;
-use crate::net::listen::{Admission, Admitted};
+use crate::net::listen::Admission;
+use crate::net::pace::Start;
 use crate::net::timeouts::{Activity, Protocol, TimeoutStream};
 use crate::serve::beyond_limit::{BeyondLimit, IDLE_TIMEOUT};
+use crate::serve::first_request;
 use crate::serve::http1_memory::{detect_protocol, serve_http1};
 use crate::serve::http2_memory::{Http2Memory, OpenConnections};
+use crate::serve::raft_first::RaftFirst;
 
 /// Which threads serve HTTP connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -76,18 +81,102 @@ pub(super) fn connection_runtime(
 
 /// What a connection needs to serve each protocol.
 #[derive(Clone)]
-pub(super) struct Builders {
-    pub(super) http1: http1::Builder,
-    pub(super) config: Arc<Config>,
-    pub(super) grpc: Arc<GrpcFrontend>,
-    pub(super) open_http2: Arc<OpenConnections>,
+struct Builders {
+    http1: http1::Builder,
+    config: Arc<Config>,
+    grpc: Arc<GrpcFrontend>,
+    open_http2: Arc<OpenConnections>,
     /// Set with `legacy_apis`.
-    pub(super) legacy: Option<Arc<DialectHandler>>,
+    legacy: Option<Arc<DialectHandler>>,
 }
 
-pub(super) async fn serve_connection(
+impl Builders {
+    fn new(config: &Config) -> Self {
+        let header_bytes = usize::try_from(config.header_bytes).unwrap_or(usize::MAX);
+        let mut http1 = http1::Builder::new();
+        http1
+            .half_close(true)
+            .header_read_timeout(None)
+            .max_header_size(header_bytes)
+            .max_buf_size(header_bytes);
+        let legacy = || Arc::new(DialectHandler::beside_native(config.dialects.clone()));
+        Self {
+            http1,
+            config: Arc::new(config.clone()),
+            grpc: Arc::new(GrpcFrontend::new()),
+            open_http2: Arc::default(),
+            legacy: config.legacy_apis.then(legacy),
+        }
+    }
+}
+
+/// Starts to accept HTTP connections, and to serve them on `runtime`. Each holds a clone of `alive`.
+pub(super) fn accept_http(
+    listeners: Vec<HttpListener>,
+    frontend: &Arc<HttpFrontend>,
+    config: &Config,
+    runtime: Handle,
+    phase: &watch::Receiver<Phase>,
+    alive: &mpsc::Sender<()>,
+) -> std::io::Result<AcceptorThread> {
+    let settings = Settings {
+        proto: "http",
+        inspect: first_request::inspect,
+        refusal: listeners[0].handshake.if_plaintext(problem::unread()),
+        max_connections: config.connections,
+        metrics: Arc::clone(&frontend.metrics),
+    };
+    let mut sockets = Vec::new();
+    let mut handlers = Vec::new();
+    for listener in listeners {
+        sockets.push(listener.listener);
+        handlers.push((listener.dialect_handler, listener.handshake));
+    }
+    let builders = Builders::new(config);
+    let timeouts = config.timeouts();
+    let is_on_raft_thread = runtime.id() != Handle::current().id();
+    let raft_first = Arc::new(RaftFirst::default());
+    let frontend = Arc::clone(frontend);
+    let phase = phase.clone();
+    let alive = alive.clone();
+    let serve = move |accepted: Accepted, start: Start| {
+        let (dialect_handler, handshake) = handlers[accepted.listener].clone();
+        let socket = accepted.stream.as_raw_fd();
+        // A connection that opens later is told why with each request.
+        let may_be_dismissed =
+            frontend.cluster.is_some() && !frontend.core.shards().members.is_outcast();
+        let place = match &accepted.admission {
+            Admission::WithinLimit(_) => None,
+            Admission::BeyondLimit(place) => Some(Arc::clone(place)),
+        };
+        let connection = serve_connection(
+            builders.clone(),
+            accepted,
+            (Arc::clone(&frontend), dialect_handler, handshake),
+            timeouts,
+            phase.clone(),
+            alive.clone(),
+        );
+        let mut connection: BoxFuture<'static, ()> = Box::pin(start.run(Box::pin(connection)));
+        if is_on_raft_thread {
+            connection = Arc::clone(&raft_first).serve(connection);
+        }
+        let connection = Arc::clone(&frontend.metrics.departures).serve(socket, connection);
+        if let Some(place) = place {
+            runtime.spawn(place.hold_for(connection));
+        } else if may_be_dismissed {
+            let standing = Arc::clone(frontend.core.store().standing());
+            runtime.spawn(until_dismissed(standing, connection));
+        } else {
+            runtime.spawn(connection);
+        }
+    };
+    AcceptorThread::spawn(sockets, settings, Box::new(serve))
+}
+
+async fn serve_connection(
     mut builders: Builders,
-    admitted: Admitted,
+    accepted: Accepted,
     (frontend, dialect_handler, handshake): (
         Arc<HttpFrontend>,
         Option<Arc<DialectHandler>>,
@@ -100,15 +189,15 @@ pub(super) async fn serve_connection(
     let Accepted {
         stream,
         peer,
-        waited,
+        admission,
+        arrived,
         ..
-    } = admitted.accepted;
+    } = accepted;
     let stream = match TcpStream::from_std(stream) {
         Ok(stream) => stream,
         Err(error) => return tracing::warn!(%error, "cannot serve a connection"),
     };
-    admitted.starting.wait().await;
-    let (_slot, beyond_limit) = match admitted.admission {
+    let (_slot, beyond_limit) = match admission {
         Admission::WithinLimit(slot) => (Some(slot), None),
         Admission::BeyondLimit(place) => {
             builders.http1.keep_alive(false);
@@ -156,7 +245,9 @@ pub(super) async fn serve_connection(
             return;
         }
         Ok((Protocol::Http1, memory)) => {
-            activity.add_socket_wait(waited);
+            if let Some(arrived) = arrived {
+                activity.add_socket_wait(arrived.elapsed());
+            }
             let handler = Arc::clone(&handler);
             let shared_activity = Arc::clone(&activity);
             let session = Arc::new(Session::default());
@@ -233,7 +324,7 @@ fn legacy_handler(
 }
 
 /// Runs a connection of a cluster node, and closes it if the node stops belonging to its store.
-pub(super) async fn until_dismissed(standing: Arc<Standing>, connection: impl Future<Output = ()>) {
+async fn until_dismissed(standing: Arc<Standing>, connection: impl Future<Output = ()>) {
     tokio::select! {
         biased;
         () = connection => {}

@@ -7,8 +7,7 @@ use std::task::Poll;
 
 use firn_service::budget::{Connections, MAX_STALL};
 use firn_service::error::Result;
-use firn_service::line::{Class, Slot, Stop};
-use http::Method;
+use firn_service::line::{Slot, Stop};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::HttpService;
@@ -19,29 +18,22 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::drain::{Phase, reached};
 use crate::http::body::ReplyBody;
 use crate::http::problem;
-use crate::http::route::Target;
-use crate::net::backlog::is_urgent;
 use crate::net::handshake::send_and_close;
 use crate::net::timeouts::{Activity, Protocol, TimeoutStream};
+use crate::serve::first_request::{class_of, is_urgent, request_line};
 
 /// Waits for the memory of a request, given its first bytes. They are `None` for a long TLS record.
 async fn wait_for_memory(connections: &Connections, start: Option<&[u8]>) -> Result<Option<Slot>> {
-    let text = String::from_utf8_lossy(start.unwrap_or(b"PUT"));
-    let mut words = text.split([' ', '?']);
-    let method = words
-        .next()
-        .and_then(|word| word.parse().ok())
-        .unwrap_or(Method::PUT);
-    let path = words.next().unwrap_or_default();
-    if text.is_empty() || is_urgent(text.as_bytes()) {
+    let (method, path) = request_line(start.unwrap_or_default());
+    if start.is_some_and(<[u8]>::is_empty) || is_urgent(path) {
         return Ok(None);
     }
-    let (other, stop) = if method.is_safe() {
-        ("read", Stop::WhenUnwanted)
+    let class = class_of(&method, path);
+    let stop = if method.is_safe() {
+        Stop::WhenUnwanted
     } else {
-        ("write", Stop::Never)
+        Stop::Never
     };
-    let class = Class::named(Target::parse(path).map_or(other, |target| target.op(&method)));
     connections.requests.take(class, stop).await.map(Some)
 }
 

@@ -527,7 +527,7 @@ impl<S: Sink> RangeScan<S> {
     }
 
     /// Ranges with a similar limit share a lane.
-    pub(super) fn class(&self) -> Class {
+    fn class(&self) -> Class {
         let name = if self.query.count_only {
             "count"
         } else {

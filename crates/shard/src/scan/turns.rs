@@ -9,7 +9,7 @@ use std::sync::Arc;
 use firn_kv::chunk::{Demand, EntryChunk};
 use firn_replica::shard::ShardId;
 use firn_store::error::Result;
-use firn_store::line::{Slot, Slots, Stop};
+use firn_store::line::{Slot, Slots, Stop, take_has_met_overload};
 use parking_lot::Mutex;
 
 const TURNS_PER_CPU: usize = 4;
@@ -74,8 +74,8 @@ impl Turn {
         let ShardSlots { turns, short_reads } = self.turns.of(shard);
         let class = demand.class();
         self.release();
-        if turns.is_losing_clients(class) {
-            // Most of these reads will be refused. Their first entries alone would occupy the shard.
+        if take_has_met_overload() {
+            // This read is probably large too. The first entries of such reads alone could occupy the shard.
             self.wait(shard, demand).await?;
         } else if let Some(slot) = turns.try_take(class) {
             self.held = Some((shard, slot));

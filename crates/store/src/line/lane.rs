@@ -25,12 +25,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::request::Request;
+use super::request::{MEMORY, Request};
 
 /// This part of a request's time is left for serving it, and for the reply.
 const MARGIN_DIVISOR: u32 = 5;
-/// How long an estimate or a sign of overload counts. After such a wait, a client may also have left unnoticed.
-const MEMORY: Duration = Duration::from_secs(5);
+/// So many requests may be refused at once for each that is served. The next ones wait for their refusal. Otherwise
+/// clients that retry without a pause would keep the event loops busy with refusals.
+const QUICK_REFUSALS_PER_SERVED: u32 = 8;
+/// So many may come in a row, because an event loop reads many requests before the next job gets its CPU.
+const MAX_QUICK_REFUSALS: u32 = 128;
 
 /// Identifies a request in its line.
 pub(crate) type Id = u64;
@@ -46,32 +49,11 @@ struct Waiting {
     served_before: u64,
 }
 
-/// The timeout of clients that state none: how long the last one waited before it left, if that was recent.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Estimate {
+/// The timeout of clients that state none: how long the last one waited before it left.
+#[derive(Clone, Copy, Debug)]
+struct Estimate {
     timeout: Duration,
-    valid_until: Option<Instant>,
-}
-
-impl Estimate {
-    /// Learns from a client that has left, and was not deferred.
-    pub fn record(&mut self, timeout: Duration, now: Instant) {
-        self.timeout = timeout;
-        self.valid_until = Some(now + MEMORY);
-    }
-
-    /// The estimated timeout.
-    pub fn get(&self, now: Instant) -> Option<Duration> {
-        (now < self.valid_until?).then_some(self.timeout)
-    }
-}
-
-/// For how long a request of this `age` is deferred, if less than `margin` of its `timeout` is left.
-pub fn deferral(age: Duration, timeout: Duration, margin: Duration) -> Option<Duration> {
-    if age + margin <= timeout {
-        return None;
-    }
-    (timeout + timeout / MARGIN_DIVISOR).checked_sub(age)
+    valid_until: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -84,9 +66,11 @@ pub(super) struct Lane {
     deferred: BTreeMap<(Instant, Id), (Instant, Waiting)>,
     /// That end, for each request that is deferred or has been.
     deferrals: BTreeMap<Id, Instant>,
-    estimate: Estimate,
+    estimate: Option<Estimate>,
     overloaded_until: Option<Instant>,
     served: u64,
+    /// The requests that were refused at once, less those that served requests have made up for.
+    quick_refusals: u32,
     /// By how many requests the lane has grown while it was long. Each of them lets one new request go first.
     growth: isize,
     /// The moving average of the time that a request takes.
@@ -107,10 +91,9 @@ impl Lane {
         self.overloaded_until.is_some_and(|until| now < until)
     }
 
-    /// Whether the lane is overloaded by so many requests that merely receiving them takes much of the CPU.
-    pub(super) fn is_losing_clients(&self, now: Instant) -> bool {
-        const MANY: usize = 300;
-        self.is_overloaded(now) && self.ordered.len() + self.deferred.len() >= MANY
+    fn estimated_timeout(&self, now: Instant) -> Option<Duration> {
+        let estimate = self.estimate?;
+        (now < estimate.valid_until).then_some(estimate.timeout)
     }
 
     /// The time that a request needs after its wait. Costs vary, so that is twice the mean if requests are long.
@@ -127,7 +110,8 @@ impl Lane {
         else {
             return false;
         };
-        if !self.is_overloaded(now) || position < key.0 {
+        let may_refuse = self.is_overloaded(now) && self.quick_refusals < MAX_QUICK_REFUSALS;
+        if !may_refuse || position < key.0 {
             return false;
         }
         let advanced = self.served - first.served_before + 1;
@@ -136,6 +120,7 @@ impl Lane {
             return false;
         }
         self.overloaded_until = Some(now + MEMORY);
+        self.quick_refusals += 1;
         true
     }
 
@@ -164,6 +149,9 @@ impl Lane {
             return Some(id);
         }
         self.served += 1;
+        self.quick_refusals = self
+            .quick_refusals
+            .saturating_sub(QUICK_REFUSALS_PER_SERVED);
         self.growth -= 1;
 
         self.end_deferrals(now);
@@ -182,7 +170,9 @@ impl Lane {
 
     fn may_have_left_unnoticed(&self, waiting: &Waiting, now: Instant) -> bool {
         let age = now - waiting.arrived;
-        let is_patient = self.estimate.get(now).is_some_and(|timeout| age > timeout);
+        let is_patient = self
+            .estimated_timeout(now)
+            .is_some_and(|timeout| age > timeout);
         age >= MEMORY && waiting.timeout.is_none() && !waiting.keeps_position && !is_patient
     }
 
@@ -215,14 +205,20 @@ impl Lane {
         if waiting.keeps_position {
             return None;
         }
-        let timeout = waiting.timeout.or(self.estimate.get(now))?;
-        Some(now + deferral(now - waiting.arrived, timeout, self.margin(timeout))?)
+        let timeout = waiting.timeout.or(self.estimated_timeout(now))?;
+        let deadline = waiting.arrived + timeout;
+        let end = deadline + timeout / MARGIN_DIVISOR;
+        let is_late = now + self.margin(timeout) > deadline;
+        (is_late && now <= end).then_some(end)
     }
 
     /// Learns from a client that has left after waiting for `timeout`. Call this before [`Lane::remove`].
     pub(super) fn record_client_left(&mut self, id: Id, timeout: Duration, now: Instant) {
         if !self.deferrals.contains_key(&id) {
-            self.estimate.record(timeout, now);
+            self.estimate = Some(Estimate {
+                timeout,
+                valid_until: now + MEMORY,
+            });
         }
     }
 

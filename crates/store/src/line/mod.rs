@@ -23,7 +23,9 @@
 //! | `lane` | the order within a lane |
 //! | `policy` | `Line`: the choice of a lane. It has no threads, clock or sockets, so `simulation` can run it. |
 //! | `slots` | [`Slots`]: a semaphore with such a line |
+//! | `connections` | [`ConnectionLine`]: such a line for new connections |
 
+mod connections;
 mod lane;
 mod policy;
 mod remote;
@@ -32,10 +34,13 @@ mod request;
 mod simulation;
 mod slots;
 
+pub use connections::{Arrival, ConnectionKind, ConnectionLine};
 pub(crate) use lane::Id;
-pub use lane::{Estimate, deferral};
 pub(crate) use policy::{Begun, Line, has_room};
 pub use remote::RemoteClient;
-pub use request::{Class, Stop, deadline_after, has_given_up, record_user, too_late, user_id};
+pub use request::{
+    Class, Stop, client_wait, deadline_after, has_given_up, record_user, take_has_met_overload,
+    too_late, user_id, was_refused,
+};
 pub(crate) use request::{Refusal, Request};
 pub use slots::{Slot, Slots};

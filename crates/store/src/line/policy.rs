@@ -166,9 +166,14 @@ impl<T> Line<T> {
         }
         let share = self.users.entry(user).or_default().share(key);
         if share.lane.refuses(request, position) {
+            if let Some(connection) = &mut connection {
+                connection.was_refused = true;
+                connection.has_met_overload = true;
+            }
             return Err(waker);
         }
         if let Some(connection) = &mut connection {
+            connection.was_refused = false;
             connection.requests += 1;
         }
         self.last_id += 1;
@@ -194,25 +199,29 @@ impl<T> Line<T> {
         now: Instant,
         may_begin: impl Fn(Begun) -> bool,
     ) -> Option<(Id, T)> {
-        let is_ready = |of_user, share: &Share| {
+        let is_ready = |user, of_user, share: &Share| {
             let begun = Begun {
+                user,
+                class: share.key.class,
                 in_all: self.begun,
                 of_user,
                 of_lane: share.begun,
             };
             share.is_ready(may_begin(begun))
         };
-        let has_ready_lane =
-            |user: &&mut User| user.shares.iter().any(|share| is_ready(user.begun, share));
-        let user = self
+        let has_ready_lane = |(id, user): &(&u64, &mut User)| {
+            let mut shares = user.shares.iter();
+            shares.any(|share| is_ready(**id, user.begun, share))
+        };
+        let (&user_id, user) = self
             .users
-            .values_mut()
+            .iter_mut()
             .filter(has_ready_lane)
-            .min_by_key(|user| user.used)?;
+            .min_by_key(|(_, user)| user.used)?;
         let ready = user
             .shares
             .iter_mut()
-            .filter(|share| is_ready(user.begun, share));
+            .filter(|share| is_ready(user_id, user.begun, share));
         let share = ready.min_by_key(|share| share.used)?;
         self.floor = self.floor.max(user.used);
         user.used = self.floor;
@@ -286,16 +295,21 @@ impl<T> Line<T> {
         if let Some(connection) = member.request.client.connection() {
             let mut connection = connection.lock();
             connection.position = now;
+            connection.was_refused |= refusal.is_some();
+            let mut is_light = false;
             if refusal.is_none() {
                 let own_use = member.cost * connection.requests;
                 update_mean(&mut share.mean_use, own_use);
                 // Measured costs vary, so anything above half of the mean goes to the end.
-                if 2 * own_use < share.mean_use {
+                is_light = 2 * own_use < share.mean_use;
+                if is_light {
                     let fraction = (2 * own_use).div_duration_f64(share.mean_use);
                     connection.position =
                         member.position + (now - member.position).mul_f64(fraction);
                 }
             }
+            connection.has_met_overload |=
+                refusal.is_some() || share.lane.is_overloaded(now) && !is_light;
             connection.requests -= 1;
         }
         if share.requests == 0 {
@@ -325,20 +339,12 @@ impl<T> Line<T> {
         let mut shares = user.into_iter().flat_map(|user| &user.shares);
         let share = shares.find(|share| share.key.class == request.class);
         Begun {
+            user: request.user(),
+            class: request.class,
             in_all: self.begun,
             of_user: user.map_or(0, |user| user.begun),
             of_lane: share.map_or(0, |share| share.begun),
         }
-    }
-
-    /// Whether requests like this one wait by the hundred, and cannot all be in time.
-    pub(crate) fn is_losing_clients(&self, request: &Request) -> bool {
-        let is_losing_clients = |share: &Share| {
-            share.key.class == request.class && share.lane.is_losing_clients(request.arrived)
-        };
-        self.users
-            .get(&request.user())
-            .is_some_and(|user| user.shares.iter().any(is_losing_clients))
     }
 
     /// The number of requests that wait.
@@ -359,9 +365,11 @@ impl<T> Line<T> {
     }
 }
 
-/// How many requests have begun and not left, apart from writes.
+/// How many requests have begun and not left, apart from writes, as seen from the lane of one user and class.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Begun {
+    pub(super) user: u64,
+    pub(super) class: Class,
     pub(crate) in_all: usize,
     pub(crate) of_user: usize,
     pub(crate) of_lane: usize,

@@ -13,6 +13,10 @@ use crate::error::{Error, RETRY_LATER_MS};
 
 /// The longest wait of a request that states no deadline. By default, stalled clients lose their memory sooner.
 const MAX_WAIT: Duration = Duration::from_secs(90);
+/// The longest timeout that counts: 49 days. More could overflow the clock.
+pub(super) const MAX_TIMEOUT: Duration = Duration::from_millis(u32::MAX as u64);
+/// How long an estimate or a sign of overload counts. After such a wait, a client may also have left unnoticed.
+pub(super) const MEMORY: Duration = Duration::from_secs(5);
 /// A request is refused when it has waited for this share of its time, so that its client still gets the refusal.
 const REFUSAL_SHARE: f64 = 0.9;
 /// Tools such as `nc` close their sending half right after a request, and then wait for the reply. A client that closes
@@ -20,9 +24,11 @@ const REFUSAL_SHARE: f64 = 0.9;
 const MIN_PATIENCE: Duration = Duration::from_millis(100);
 /// A client that has closed right after its request may have left too. Its read stops at this age.
 const HALF_CLOSED_WAIT: Duration = Duration::from_millis(500);
+/// The times of [`LastHeard`] may be too long by this much.
+const KERNEL_TICK: Duration = Duration::from_millis(10);
 
 /// Requests that probably cost about the same. They share a lane.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Class {
     name: &'static str,
     /// The binary logarithm of the size.
@@ -82,9 +88,7 @@ pub fn too_late() -> Error {
 
 /// The deadline of a request that has this many milliseconds left.
 pub fn deadline_after(milliseconds: u64) -> Instant {
-    // That is 49 days. More could overflow the clock.
-    let milliseconds = milliseconds.min(u32::MAX.into());
-    Instant::now() + Duration::from_millis(milliseconds)
+    Instant::now() + Duration::from_millis(milliseconds).min(MAX_TIMEOUT)
 }
 
 /// The number under which lines count the time of a user. It is the same on all nodes, and 0 for the default user.
@@ -102,6 +106,25 @@ pub fn record_user(client: &Cancellation, user: u64) {
     }
 }
 
+/// Whether a line has refused the last request of the current connection, or has stopped it because its client had
+/// left.
+pub fn was_refused() -> bool {
+    let client = Cancellation::current();
+    client
+        .connection()
+        .is_some_and(|connection| connection.lock().was_refused)
+}
+
+/// Whether a request of the current connection has been part of an overload since the last call: it was refused, or
+/// was no lighter than the others in an overloaded lane. The next one will probably be alike.
+#[inline]
+pub fn take_has_met_overload() -> bool {
+    let client = Cancellation::current();
+    client
+        .connection()
+        .is_some_and(|connection| std::mem::take(&mut connection.lock().has_met_overload))
+}
+
 /// Whether a client has waited in vain for a reply, and has then closed its connection.
 pub fn has_given_up(heard: LastHeard) -> bool {
     let has_had_reply = heard.since_sent < heard.since_data;
@@ -109,6 +132,27 @@ pub fn has_given_up(heard: LastHeard) -> bool {
         && heard
             .since_close
             .is_some_and(|since| heard.since_data >= since + MIN_PATIENCE)
+}
+
+/// For how long the client of the current connection has been waiting for a reply, at least. This takes a system call.
+pub fn client_wait() -> Duration {
+    last_heard_of(&Cancellation::current()).map_or(Duration::ZERO, wait_in)
+}
+
+/// The time since a request reached its socket. Once a reply has begun, the kernel cannot tell.
+pub(super) fn wait_in(heard: LastHeard) -> Duration {
+    if heard.since_sent < heard.since_data {
+        return Duration::ZERO;
+    }
+    heard.since_data.saturating_sub(KERNEL_TICK)
+}
+
+fn last_heard_of(client: &Cancellation) -> Option<LastHeard> {
+    // The socket of a cancelled request may be gone.
+    if client.is_cancelled() {
+        return None;
+    }
+    last_heard(client.connection()?.lock().socket?)
 }
 
 /// A request that joins a line.
@@ -137,6 +181,15 @@ impl Request {
         }
     }
 
+    /// Counts what its client has `waited` already, for example while the server was paused. Otherwise the request
+    /// would look fresh, and if its client then left, the lane would learn far too short a timeout.
+    pub(crate) fn backdate(&mut self, waited: Duration) {
+        // An older one is probably a later step of long work, which must not run into `MAX_WAIT`.
+        if waited < MEMORY {
+            self.arrived = self.arrived.checked_sub(waited).unwrap_or(self.arrived);
+        }
+    }
+
     pub(super) fn user(&self) -> u64 {
         self.client
             .connection()
@@ -161,12 +214,8 @@ impl Request {
         self.arrived + self.max_wait().unwrap_or(MAX_WAIT)
     }
 
-    fn last_heard(&self) -> Option<LastHeard> {
-        // The socket of a cancelled request may be gone.
-        if self.client.is_cancelled() {
-            return None;
-        }
-        last_heard(self.client.connection()?.lock().socket?)
+    pub(super) fn last_heard(&self) -> Option<LastHeard> {
+        last_heard_of(&self.client)
     }
 
     /// The refusal of a request whose client is known to have left.
@@ -234,5 +283,41 @@ impl Request {
                 check_at = check_at.min(refused_at);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn heard(since_data_ms: u64, since_sent_ms: u64, since_close_ms: Option<u64>) -> LastHeard {
+        let mut heard = LastHeard::default();
+        heard.since_data = Duration::from_millis(since_data_ms);
+        heard.since_sent = Duration::from_millis(since_sent_ms);
+        heard.since_close = since_close_ms.map(Duration::from_millis);
+        heard
+    }
+
+    #[test]
+    fn a_request_is_never_taken_for_older_than_it_is() {
+        assert_eq!(wait_in(heard(710, 900, None)), Duration::from_millis(700));
+        assert_eq!(wait_in(heard(10, 900, None)), Duration::ZERO);
+        // The client has had a reply, so this request may be a later one of a pipeline.
+        assert_eq!(wait_in(heard(710, 5, None)), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_half_closed_read_waits_and_one_whose_client_gave_up_does_not() {
+        let read = Request::current(Class::named("test"), Stop::WhenUnwanted);
+        let refusal = |age_ms, closed_at_ms: u64| {
+            let now = read.arrived + Duration::from_millis(age_ms);
+            let heard = heard(age_ms, age_ms, Some(age_ms - closed_at_ms));
+            read.refusal_with(now, false, || Some(heard))
+        };
+        let left_after =
+            |milliseconds| Some(Refusal::ClientLeft(Duration::from_millis(milliseconds)));
+        assert_eq!(refusal(400, 1), None);
+        assert_eq!(refusal(500, 1), left_after(1));
+        assert_eq!(refusal(400, 300), left_after(300));
     }
 }

@@ -100,12 +100,6 @@ impl Slots {
         Ok(request.wait(resource, Duration::MAX, check).await?)
     }
 
-    /// Whether the current user's requests of this class wait by the hundred, and cannot all be in time.
-    pub fn is_losing_clients(&self, class: Class) -> bool {
-        let request = Request::current(class, Stop::Never);
-        self.0.lock().line.is_losing_clients(&request)
-    }
-
     /// The number of requests that wait.
     pub fn waiting(&self) -> usize {
         self.0.lock().line.waiting()

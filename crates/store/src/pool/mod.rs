@@ -12,7 +12,6 @@ mod queue;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -28,13 +27,12 @@ pub use queue::{QueueStats, has_used_slice};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
-use crate::line::{Class, Refusal, Request, Slots, Stop};
+use crate::line::{Class, Refusal, Request, Slots, Stop, client_wait, take_has_met_overload};
 
 /// The work that a read may do outside the queue: about 300 small entries, or 200 kB.
 pub const SMALL_WORK_NANOS: usize = 100_000;
-/// A read cannot know beforehand that it is large. While its class loses many clients, it finds out within this part
-/// of its budget: about 40 entries. Otherwise the attempts of abandoned reads would use up the CPUs.
-const OVERLOAD_DIVISOR: usize = 8;
+/// The part of that budget for a [shortened](shorten_attempt) attempt: about 40 entries.
+const SHORT_ATTEMPT_DIVISOR: usize = 8;
 /// Reading one entry of a scan and encoding it, apart from its bytes.
 pub const ENTRY_NANOS: usize = 250;
 /// Looking up one key.
@@ -73,6 +71,9 @@ impl WorkKind {
             Self::Read(class) => Request::current(class, Stop::WhenUnwanted),
             Self::Other(class) | Self::Continue(class) => Request::current(class, Stop::Never),
         };
+        if matches!(self, Self::Read(_)) {
+            request.backdate(client_wait());
+        }
         request.continues = matches!(self, Self::Continue(_));
         // Small work may hold latches too.
         request.is_write = matches!(self, Self::Small | Self::Parse(_) | Self::Write);
@@ -124,6 +125,19 @@ pub fn within_budget<T>(read: impl FnOnce() -> T) -> Option<T> {
     let limit = Limit::enter(SMALL_WORK_NANOS);
     let result = read();
     (!limit.is_exceeded()).then_some(result)
+}
+
+/// Call this at the start of a range under the budget.
+///
+/// A range cannot know beforehand that it is large, and the attempt that finds out is wasted. Under overload, most
+/// large ranges are refused, and their attempts alone could use up the CPUs. So a connection whose last request was
+/// part of an overload gets only a short attempt.
+#[inline]
+pub fn shorten_attempt() {
+    if take_has_met_overload() {
+        // Nothing is spent yet, so this fits.
+        let _ = work::fits_limit(SMALL_WORK_NANOS - SMALL_WORK_NANOS / SHORT_ATTEMPT_DIVISOR);
+    }
 }
 
 /// A read that can start again.
@@ -229,20 +243,6 @@ impl Pool {
                 .await?
                 .ok_or_else(|| self.lost_job())
         })
-    }
-
-    /// Call this at the start of a read under the budget, which shrinks while its class loses many clients.
-    #[inline]
-    pub fn shorten_attempt(&self, class: Class) {
-        if self.queue.is_losing_clients(class) {
-            // Nothing is spent yet, so this fits.
-            let _ = work::fits_limit(SMALL_WORK_NANOS - SMALL_WORK_NANOS / OVERLOAD_DIVISOR);
-        }
-    }
-
-    /// [`QueueStats::abandoned`], without a lock.
-    pub fn abandoned_reads(&self) -> u64 {
-        self.queue.abandoned.load(Ordering::Relaxed)
     }
 
     /// The state of the queue.

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::cpus::{Cpus, LEASE};
 use crate::error::Result;
-use crate::line::{Class, Id, Refusal, Request, Stop, too_late};
+use crate::line::{Id, Refusal, Request, Stop, too_late};
 
 /// A job offers its CPU after this time.
 const SLICE: Duration = Duration::from_millis(1);
@@ -82,7 +82,7 @@ pub(super) struct Queue {
     cpus: Mutex<Cpus<Waker>>,
     /// The length of the line at the last dispatch.
     waiting: AtomicUsize,
-    pub(super) abandoned: AtomicU64,
+    abandoned: AtomicU64,
 }
 
 impl std::fmt::Debug for Queue {
@@ -103,15 +103,6 @@ impl Queue {
 
     fn waiting(&self) -> usize {
         self.waiting.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn is_losing_clients(&self, class: Class) -> bool {
-        self.waiting() > 0
-            && self
-                .cpus
-                .lock()
-                .line
-                .is_losing_clients(&Request::current(class, Stop::Never))
     }
 
     pub(super) fn stats(&self) -> QueueStats {

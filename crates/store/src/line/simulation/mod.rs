@@ -12,6 +12,8 @@ const LOAD_TIME: Duration = Duration::from_secs(8);
 const CALM_LOAD: f64 = 0.3;
 /// In a few cells, the two policies merely lose different requests. This is the share by which they may differ.
 const TOLERANCE: f64 = 0.02;
+/// After a pause, the line gives up on requests that have a fifth of their time left. In order, some just make it.
+const TOLERANCE_WITH_PAUSE: f64 = 0.03;
 
 const SMALL: Habit = Habit {
     user: 0,
@@ -21,6 +23,7 @@ const SMALL: Habit = Habit {
     states_timeout: false,
     is_hidden: false,
     retries: 0,
+    obeys_retry_after: true,
     loops_until: Duration::ZERO,
     always_reconnects: false,
 };
@@ -92,13 +95,12 @@ fn check_cell(habits: &[Habit], load: f64, has_pause: bool) -> Option<String> {
     // Far beyond ten times the capacity, merely receiving the attempts takes most of the CPU.
     let attempts = load * f64::from(1 + retries);
     let least_goodput = if attempts <= 3.0 { 0.8 } else { 0.5 };
-    // Two lanes that share the CPU can lose more of the requests that a pause has delayed. This bounds that cost of
-    // fairness by the work of one timeout.
-    let mut least = in_order * (1.0 - TOLERANCE);
-    if has_pause && habits.len() > 1 {
-        least = least.min(in_order - SECOND.as_secs_f64());
-    }
-    if own < least {
+    let tolerance = if has_pause {
+        TOLERANCE_WITH_PAUSE
+    } else {
+        TOLERANCE
+    };
+    if own < in_order * (1.0 - tolerance) {
         Some(format!(
             "{own:.2} s of useful work, and {in_order:.2} in order"
         ))
@@ -211,6 +213,39 @@ fn a_cancellation_at_any_age_does_no_lasting_harm() {
         let mut later = world.calls.iter().filter(|call| call.sent > 10 * SECOND);
         assert!(later.all(|call| call.latency.is_some()), "{age_ms} ms");
     }
+}
+
+#[test]
+fn clients_that_retry_without_a_pause_do_not_keep_the_server_busy_with_refusals() {
+    let spinning = Habit {
+        states_timeout: true,
+        obeys_retry_after: false,
+        loops_until: 10 * SECOND,
+        ..SMALL
+    };
+    let mut world = world_with(600, spinning);
+    world.run();
+    let is_counted = |call: &Call| (4 * SECOND..9 * SECOND).contains(&call.sent);
+    let goodput = useful_work(&world, is_counted) / 5.0;
+    assert!(goodput > 0.8, "{goodput}");
+}
+
+#[test]
+fn a_burst_that_cannot_be_in_time_is_refused_at_once() {
+    const BURST: usize = 60;
+    let hasty = Habit {
+        states_timeout: true,
+        ..SMALL
+    };
+    let mut world = World::new(Policy::Line);
+    world.add_arrivals(Duration::ZERO..10 * SECOND, 3.0, hasty);
+    for _ in 0..BURST {
+        world.add(5 * SECOND, hasty);
+    }
+    world.run();
+    let burst = world.calls.iter().filter(|call| call.sent == 5 * SECOND);
+    let refused = burst.filter(|call| call.was_refused_at_once).count();
+    assert!(refused > BURST * 3 / 4, "{refused}");
 }
 
 #[test]

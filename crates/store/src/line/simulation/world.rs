@@ -9,6 +9,7 @@ use firn_replica::cancellation::Cancellation;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::line::request::wait_in;
 use crate::line::{Class, Id, Line, Refusal, Request, Stop, record_user};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -33,6 +34,7 @@ pub(super) struct Habit {
     pub(super) is_hidden: bool,
     /// How often it repeats a request that has failed.
     pub(super) retries: u32,
+    pub(super) obeys_retry_after: bool,
     /// Until this time, each request follows the last.
     pub(super) loops_until: Duration,
     pub(super) always_reconnects: bool,
@@ -66,6 +68,7 @@ pub(super) struct Call {
     /// Set if it was answered in time.
     pub(super) latency: Option<Duration>,
     pub(super) work_done: Duration,
+    pub(super) was_refused_at_once: bool,
     request: Request,
     is_awaited: bool,
     /// When its connection was visibly closed.
@@ -202,7 +205,15 @@ impl World {
         client
     }
 
-    /// Like the real server, this one does not know how long a request has waited in its socket.
+    /// What the kernel says about the socket of a request that was `sent`, and has no reply yet.
+    fn last_heard(&self, sent: Duration, closed_at: Option<Duration>) -> LastHeard {
+        let mut heard = LastHeard::default();
+        heard.since_data = self.now - sent;
+        heard.since_sent = heard.since_data;
+        heard.since_close = closed_at.map(|at| self.now - at);
+        heard
+    }
+
     fn receive(&mut self, client: usize, sent: Duration) {
         let habit = self.clients[client].habit;
         let kept = self.clients[client].connection.take();
@@ -211,12 +222,15 @@ impl World {
         record_user(&connection, habit.user);
         self.now += READ_COST;
         let call = self.calls.len();
+        let waited = wait_in(self.last_heard(sent, None));
         let mut deadline = None;
         if let Some(timeout) = habit.timeout {
             self.schedule(sent + timeout, Event::GiveUp { call });
-            deadline = habit.states_timeout.then(|| self.instant() + timeout);
+            deadline = habit
+                .states_timeout
+                .then(|| self.instant() - waited + timeout);
         }
-        let request = Request {
+        let mut request = Request {
             client: connection.with_deadline(deadline),
             class: Class::named(habit.class),
             stop: Stop::WhenUnwanted,
@@ -224,12 +238,14 @@ impl World {
             continues: false,
             arrived: self.instant(),
         };
+        request.backdate(waited);
         self.calls.push(Call {
             client,
             sent,
             cost: habit.cost,
             latency: None,
             work_done: Duration::ZERO,
+            was_refused_at_once: false,
             request,
             is_awaited: true,
             closed_at: None,
@@ -241,6 +257,7 @@ impl World {
             self.calls[call].id = Some(id);
             self.schedule_check(call);
         } else {
+            self.calls[call].was_refused_at_once = true;
             self.reply(call, Some(Refusal::TooLate));
         }
     }
@@ -262,10 +279,7 @@ impl World {
 
     fn refuse_if_hopeless(&mut self, call: usize) -> bool {
         let has_begun = !self.calls[call].work_done.is_zero();
-        let mut heard = LastHeard::default();
-        heard.since_data = self.now - self.calls[call].sent;
-        heard.since_sent = heard.since_data;
-        heard.since_close = self.calls[call].closed_at.map(|at| self.now - at);
+        let heard = self.last_heard(self.calls[call].sent, self.calls[call].closed_at);
         let refusal = self.calls[call]
             .request
             .refusal_with(self.instant(), has_begun, || Some(heard));
@@ -325,12 +339,13 @@ impl World {
         } else if client.habit.loops_until.is_zero() {
             self.idle_connections.extend(client.connection.take());
         }
-        if refusal.is_some() {
-            // The client obeys `Retry-After`.
-            return self.end_call(number, self.now + SECOND);
+        let mut next = self.now;
+        if refusal.is_none() {
+            call.latency = Some(latency);
+        } else if client.habit.obeys_retry_after {
+            next += SECOND;
         }
-        call.latency = Some(latency);
-        self.end_call(number, self.now);
+        self.end_call(number, next);
     }
 
     /// Lets the client send its next request at `next`, if it has one.

@@ -1,0 +1,159 @@
+//! The acceptor on real sockets. Its clock is paused, so that only the test lets connections start.
+
+use std::net::Shutdown;
+use std::sync::mpsc::{Receiver, channel};
+
+use firn_engine::Db;
+use firn_io::Env;
+use tokio::task::yield_now;
+
+use super::*;
+use crate::dialect::loopback::Loopback;
+
+const REFUSAL: &str = "busy";
+const LIMIT: u64 = 100;
+/// More than any gap between two starts.
+const LONG_GAP: Duration = Duration::from_secs(10);
+
+struct Fixture {
+    acceptor: Acceptor,
+    address: SocketAddr,
+    started: Receiver<Accepted>,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let address = listener.local_addr().unwrap();
+        let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+        let settings = Settings {
+            proto: "http",
+            inspect: |head| FirstRequest {
+                class: Class::named(if head == b"other" { "other" } else { "test" }),
+                is_urgent: head == b"probe",
+                timeout: (head == b"hasty").then_some(LONG_GAP / 2),
+            },
+            refusal: Some(REFUSAL.into()),
+            max_connections: LIMIT,
+            metrics: Loopback::new(Db::in_memory().unwrap(), &Env::os(1)).metrics(),
+        };
+        let (start, started) = channel();
+        let serve = Box::new(move |accepted, _| start.send(accepted).unwrap());
+        Self {
+            acceptor: Acceptor::new(vec![listener], settings, serve).unwrap(),
+            address,
+            started,
+        }
+    }
+
+    /// Lets the usual connections wait, and silent ones, until the clock advances.
+    fn close(&self) {
+        for class in ["test", "silent"] {
+            let kind = ConnectionKind::new(self.address.ip(), Class::named(class));
+            self.acceptor.pace.close(kind);
+        }
+    }
+
+    fn send(&self, request: &str) -> TcpStream {
+        let mut client = TcpStream::connect(self.address).unwrap();
+        client.write_all(request.as_bytes()).unwrap();
+        client
+    }
+
+    /// Lets the acceptor do all that it can do now. Returns the connections that it has started.
+    async fn run(&mut self) -> Vec<Accepted> {
+        for _ in 0..2 * LIMIT {
+            yield_now().await;
+            self.acceptor.accept_batch().await;
+            self.acceptor.serve_line();
+        }
+        self.started.try_iter().collect()
+    }
+}
+
+#[track_caller]
+fn assert_started<'a>(started: &[Accepted], clients: impl IntoIterator<Item = &'a TcpStream>) {
+    let started: Vec<_> = started.iter().map(|accepted| accepted.peer).collect();
+    let address = |client: &TcpStream| client.local_addr().unwrap();
+    assert_eq!(started, Vec::from_iter(clients.into_iter().map(address)));
+}
+
+#[track_caller]
+fn assert_refused(client: &mut TcpStream) {
+    let mut reply = String::new();
+    client.read_to_string(&mut reply).unwrap();
+    assert_eq!(reply, REFUSAL);
+}
+
+/// Closes the sending half, once the kernel has had the request for long enough that this means giving up.
+#[allow(clippy::disallowed_methods, reason = "the kernel's clock is real")]
+fn give_up(clients: &[&TcpStream]) {
+    std::thread::sleep(Duration::from_millis(200));
+    for client in clients {
+        client.shutdown(Shutdown::Write).unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_standing_backlog_refuses_clients_that_gave_up() {
+    let mut fixture = Fixture::new();
+    let mut served: Vec<_> = (0..BATCH).map(|_| fixture.send("get")).collect();
+    let mut late = fixture.send("get");
+    served.push(fixture.send("get"));
+    give_up(&[&served[0], &late]);
+    assert_started(&fixture.run().await, &served);
+    assert_refused(&mut late);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_and_another_kind_pass_those_that_wait() {
+    let mut fixture = Fixture::new();
+    fixture.close();
+    let waiting = [fixture.send("get"), fixture.send("")];
+    let probe = fixture.send("probe");
+    let mut slow_probe = fixture.send("");
+    let other = fixture.send("other");
+    assert_started(&fixture.run().await, [&probe, &other]);
+    slow_probe.write_all(b"probe").unwrap();
+    tokio::time::advance(MAX_SLEEP).await;
+    assert_started(&fixture.run().await, [&slow_probe]);
+    tokio::time::advance(LONG_GAP).await;
+    let started = fixture.run().await;
+    assert_eq!(started.len(), waiting.len());
+    // The time before a request must not count against its timeout.
+    assert!(started.iter().all(|accepted| accepted.arrived.is_none()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_connections_are_refused_at_their_deadline_or_when_their_client_gives_up() {
+    let mut fixture = Fixture::new();
+    fixture.close();
+    let mut hasty = fixture.send("hasty");
+    let mut leaving = fixture.send(&"put".repeat(HEAD_BYTES));
+    let patient = fixture.send("get");
+    assert_started(&fixture.run().await, []);
+    give_up(&[&leaving]);
+    tokio::time::advance(LONG_GAP).await;
+    assert_started(&fixture.run().await, [&patient]);
+    assert_refused(&mut hasty);
+    assert_refused(&mut leaving);
+    let metrics = &fixture.acceptor.settings.metrics;
+    assert_eq!(metrics.requests_of("http", "other", "overloaded").get(), 2);
+    assert_eq!(metrics.connections.get(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_connections_count_against_the_limit() {
+    let mut fixture = Fixture::new();
+    fixture.close();
+    let clients: Vec<_> = (0..LIMIT + 1).map(|_| fixture.send("get")).collect();
+    assert_started(&fixture.run().await, []);
+    let connections = fixture.acceptor.settings.metrics.connections.clone();
+    assert_eq!(connections.get(), LIMIT as i64);
+    tokio::time::advance(3 * LONG_GAP).await;
+    let started = fixture.run().await;
+    assert_eq!(started.len(), clients.len());
+    let is_beyond_limit = |it: &&Accepted| matches!(it.admission, Admission::BeyondLimit(_));
+    assert_eq!(started.iter().filter(is_beyond_limit).count(), 1);
+}
