@@ -215,11 +215,6 @@ impl Acceptor {
         !self.line.is_empty() || !self.silent.is_empty()
     }
 
-    /// At the limit, a further connection would be refused, although those that wait may soon make room for it.
-    fn may_accept(&self) -> bool {
-        !self.has_waiting() || !self.limiter.is_full()
-    }
-
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()> {
         let is_readable = |listener: &AsyncFd<_>| listener.poll_read_ready(cx).is_ready();
         if self.listeners.iter().any(is_readable) {
@@ -231,9 +226,6 @@ impl Acceptor {
     /// Returns whether there may be more to accept now.
     async fn accept_batch(&mut self) -> bool {
         for _ in 0..BATCH {
-            if !self.may_accept() {
-                return false;
-            }
             let Poll::Ready((listener, accepted)) = self.try_accept() else {
                 self.accepted_in_a_row = 0;
                 return false;
@@ -271,7 +263,7 @@ impl Acceptor {
         if is_crowded {
             let heard = last_heard(stream.as_raw_fd()).unwrap_or_default();
             if has_given_up(heard) {
-                return self.refuse(&stream);
+                return self.refuse(&stream, None);
             }
             arrived = now.checked_sub(heard.since_data).unwrap_or(now);
         }
@@ -323,7 +315,7 @@ impl Acceptor {
             timeout,
         };
         if let Err(accepted) = self.line.join(arrival, accepted) {
-            self.refuse(&accepted.stream);
+            self.refuse(&accepted.stream, Some(accepted.kind));
         }
     }
 
@@ -339,7 +331,7 @@ impl Acceptor {
             self.join(accepted, request, now);
         }
         while let Some(accepted) = self.line.take_overdue(now) {
-            self.refuse(&accepted.stream);
+            self.refuse(&accepted.stream, Some(accepted.kind));
         }
         loop {
             let now = Instant::now();
@@ -349,7 +341,7 @@ impl Acceptor {
                     self.start(accepted);
                     return true;
                 }
-                Some(Err(accepted)) => self.refuse(&accepted.stream),
+                Some(Err(accepted)) => self.refuse(&accepted.stream, Some(accepted.kind)),
                 None => return false,
             }
         }
@@ -362,7 +354,8 @@ impl Acceptor {
     }
 
     /// Answers a client, which may have closed only its sending half. Errors mean that it is gone.
-    fn refuse(&self, mut stream: &TcpStream) {
+    fn refuse(&self, mut stream: &TcpStream, kind: Option<ConnectionKind>) {
+        self.pace.record_departure(kind, Instant::now());
         let Settings { proto, metrics, .. } = &self.settings;
         metrics
             .requests_of(proto, "other", Code::Overloaded.name())
@@ -379,5 +372,6 @@ impl Acceptor {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;

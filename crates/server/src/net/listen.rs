@@ -99,7 +99,7 @@ impl ConnectionLimiter {
         }
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    fn is_full(&self) -> bool {
         self.metrics.connections.get() >= i64::try_from(self.max_connections).unwrap_or(i64::MAX)
     }
 

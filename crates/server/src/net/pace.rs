@@ -4,36 +4,42 @@
 //! with TLS. A client that times out connects again. So a server that is late once gets more work, and stays late
 //! for ever (a *metastable failure*).
 //!
-//! **The rule.** An idle server starts connections at full speed. Otherwise there is a gap between two starts, which is
-//! a multiple of what a start costs:
+//! **The rule.** Connections start at full speed while the server has room for them (*backpressure*). Without room,
+//! they keep a gap, which is a multiple of what a start costs. So they still get a small share of the time.
 //!
-//! | If | Gap | Between | So |
-//! |---|---|---|---|
-//! | many started connections still wait for their loop | 8 starts | all | open connections get most of the time |
-//! | clients leave before their replies | grows with their waste | those of their kinds | they waste little |
+//! | There is no room | For | Gap |
+//! |---|---|---|
+//! | while 200 ms of starts wait for the event loops; or 32 for each CPU, if clients are leaving | all | 8 starts |
+//! | while 16 new connections for each CPU have a request in a line | kinds whose clients are leaving | 32 starts |
 //!
-//! For example, a start costs 0.1 ms, and every new client leaves while its range waits for a CPU. The gap is
-//! 32² × waste × 0.1 ms. At 312 starts a second, the waste is 1/32 of the time. The gap is then 3.2 ms, which allows
-//! just that rate. When the clients stop leaving, the gap fades within seconds.
+//! For example, 3,000 new connections a second each send a range, and one CPU can answer 1,000. After a second, the
+//! first client leaves. From then on, a connection of that kind starts when one of the 16 has had its reply. The others
+//! wait in the acceptor, where it costs little if their clients leave too.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::thread::{self, Thread};
 use std::time::Duration;
 
+use firn_replica::cancellation::Cancellation;
 use firn_replica::transport::BoxFuture;
 use firn_service::line::{ConnectionKind, was_refused};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The event loops are behind if this many started connections wait for each CPU.
+/// The event loops are behind if the starts that wait for them would take this long.
+const MAX_STARTING_TIME: Duration = Duration::from_millis(200);
+/// While clients are leaving, they are behind if this many starts wait for each CPU. Half as many connections of
+/// those clients' kinds may have a request in a line.
 const MAX_STARTING_PER_CPU: usize = 32;
-/// While they are behind, starts get this part of their time.
+/// While the loops are behind, starts get this part of their time.
 const START_SHARE_DIVISOR: u32 = 8;
-/// Starts whose clients leave get at most this part of the time.
-const WASTE_SHARE_DIVISOR: f64 = 32.0;
+/// While the lines have no room, starts of the kinds whose clients are leaving get this part.
+const LEAVING_SHARE_DIVISOR: u32 = 32;
+/// Clients of a kind count as leaving for this long after one of them has left, or was refused.
+const DEPARTURE_MEMORY: Duration = Duration::from_secs(3);
 /// The latest start makes up this part of the average cost.
 const COST_SAMPLES: u32 = 16;
 /// A longer start was probably interrupted, for example by a CPU quota.
@@ -55,17 +61,18 @@ impl LastStart {
 #[derive(Debug)]
 struct State {
     cpus: u32,
-    /// The connections that have started, and that their event loop has not served yet.
-    starting: usize,
     /// The moving average of a start's time, divided by the CPUs.
     cost: Duration,
+    /// The connections that have started, and that their event loop has not served yet.
+    starting: usize,
     last_start: LastStart,
-    /// The share of about the last second that went to clients who then left, as of `waste_at`.
-    waste: f64,
-    waste_at: Instant,
-    /// The kinds of those clients' connections.
-    wasteful: HashSet<ConnectionKind>,
-    last_wasteful_start: LastStart,
+    /// Until when the clients of each kind count as leaving.
+    leaving: HashMap<ConnectionKind, Instant>,
+    /// The latest of those times.
+    any_leaving_until: Instant,
+    /// The connections that have started while their kind was leaving, and now have a request in a line.
+    in_line: usize,
+    last_leaving_start: LastStart,
 }
 
 impl State {
@@ -73,47 +80,47 @@ impl State {
         MAX_STARTING_PER_CPU * self.cpus as usize
     }
 
-    fn waste(&self, now: Instant) -> f64 {
-        let seconds = (now - self.waste_at).as_secs_f64();
-        self.waste * (-seconds).exp()
+    fn max_in_line(&self) -> usize {
+        self.max_starting() / 2
+    }
+
+    fn is_leaving(&self, kind: ConnectionKind, now: Instant) -> bool {
+        self.leaving.get(&kind).is_some_and(|until| now < *until)
     }
 
     /// The gap between any two starts.
-    fn gap(&self) -> Duration {
-        if self.starting < self.max_starting() {
+    fn gap(&self, now: Instant) -> Duration {
+        let are_loops_behind = if now < self.any_leaving_until {
+            self.starting >= self.max_starting()
+        } else {
+            self.cost * self.starting as u32 >= MAX_STARTING_TIME
+        };
+        if !are_loops_behind {
             return Duration::ZERO;
         }
         self.cost * START_SHARE_DIVISOR
     }
 
-    /// The gap between two starts of wasteful kinds.
-    fn wasteful_gap(&self, now: Instant) -> Duration {
-        self.cost
-            .mul_f64(WASTE_SHARE_DIVISOR.powi(2) * self.waste(now))
+    /// The gap between two starts of kinds whose clients are leaving.
+    fn leaving_gap(&self) -> Duration {
+        if self.in_line < self.max_in_line() {
+            return Duration::ZERO;
+        }
+        self.cost * LEAVING_SHARE_DIVISOR
     }
 
     /// When the next connection may start.
-    fn due(&self, is_wasteful: bool, now: Instant) -> Instant {
-        let due = self.last_start.0 + self.gap();
-        if !is_wasteful {
+    fn due(&self, is_leaving: bool, now: Instant) -> Instant {
+        let due = self.last_start.0 + self.gap(now);
+        if !is_leaving {
             return due;
         }
-        due.max(self.last_wasteful_start.0 + self.wasteful_gap(now))
+        due.max(self.last_leaving_start.0 + self.leaving_gap())
     }
 
     fn record_cost(&mut self, cost: Duration) {
         let latest = cost.min(MAX_COST) / self.cpus;
         self.cost = (self.cost * (COST_SAMPLES - 1) + latest) / COST_SAMPLES;
-    }
-
-    fn record_waste(&mut self, kind: ConnectionKind, now: Instant) {
-        // The earlier waste has faded if its gap is shorter than a start.
-        if self.wasteful_gap(now) < self.cost {
-            self.wasteful.clear();
-        }
-        self.wasteful.insert(kind);
-        self.waste = (self.waste(now) + self.cost.as_secs_f64()).min(1.0);
-        self.waste_at = now;
     }
 }
 
@@ -130,13 +137,13 @@ impl Pace {
         let now = Instant::now();
         let state = State {
             cpus,
-            starting: 0,
             cost: Duration::ZERO,
-            waste: 0.0,
-            waste_at: now,
+            starting: 0,
             last_start: LastStart(now),
-            wasteful: HashSet::new(),
-            last_wasteful_start: LastStart(now),
+            leaving: HashMap::new(),
+            any_leaving_until: now,
+            in_line: 0,
+            last_leaving_start: LastStart(now),
         };
         Arc::new(Self {
             state: Mutex::new(state),
@@ -147,15 +154,16 @@ impl Pace {
     /// Whether a connection of this kind may start.
     pub(super) fn may_start(&self, kind: ConnectionKind, now: Instant) -> bool {
         let state = self.state.lock();
-        now >= state.due(state.wasteful.contains(&kind), now)
+        now >= state.due(state.is_leaving(kind, now), now)
     }
 
     /// Whether a connection may start, whatever its kind.
     pub(super) fn may_start_any(&self, now: Instant) -> bool {
-        now >= self.state.lock().due(true, now)
+        let state = self.state.lock();
+        now >= state.due(now < state.any_leaving_until, now)
     }
 
-    /// Blocks until a gap ends, or the event loops have caught up, but for at most [`MAX_SLEEP`].
+    /// Blocks until a gap ends, or there is room again, but for at most [`MAX_SLEEP`].
     pub(super) fn sleep_until_start(&self) {
         let now = Instant::now();
         let state = self.state.lock();
@@ -167,199 +175,120 @@ impl Pace {
         thread::park_timeout(MAX_SLEEP.min(due - now));
     }
 
+    /// Records that a client has left before its reply, or was refused. Its kind is unknown if it was not looked at.
+    pub(super) fn record_departure(&self, kind: Option<ConnectionKind>, now: Instant) {
+        let mut state = self.state.lock();
+        let until = now + DEPARTURE_MEMORY;
+        state.any_leaving_until = until;
+        // There are only so many kinds, so none needs to be removed.
+        if let Some(kind) = kind {
+            state.leaving.insert(kind, until);
+        }
+    }
+
     /// Counts a connection that is passed to an event loop.
     pub(super) fn start(self: &Arc<Self>, kind: ConnectionKind, now: Instant) -> Start {
         let mut state = self.state.lock();
-        let gap = state.gap();
+        let gap = state.gap(now);
         state.last_start.advance(gap, now);
-        if state.wasteful.contains(&kind) {
-            let gap = state.wasteful_gap(now);
-            state.last_wasteful_start.advance(gap, now);
+        let is_leaving = state.is_leaving(kind, now);
+        if is_leaving {
+            let gap = state.leaving_gap();
+            state.last_leaving_start.advance(gap, now);
         }
         state.starting += 1;
         Start {
             pace: Arc::clone(self),
             kind,
+            is_leaving,
+            is_starting: true,
+            is_in_line: false,
         }
     }
 }
 
-/// A connection that has started, and that its event loop has not served yet.
+/// A connection that has started.
 #[derive(Debug)]
 pub(crate) struct Start {
     pace: Arc<Pace>,
     kind: ConnectionKind,
+    /// Whether the clients of its kind were leaving then.
+    is_leaving: bool,
+    /// Whether it counts in [`State::starting`].
+    is_starting: bool,
+    /// Whether it counts in [`State::in_line`].
+    is_in_line: bool,
+}
+
+fn has_request_in_line() -> bool {
+    let client = Cancellation::current();
+    client
+        .connection()
+        .is_some_and(|connection| connection.lock().requests > 0)
 }
 
 impl Start {
-    /// Runs the connection, and tells the pace what it has cost, and whether that was wasted.
+    /// Runs the connection, and keeps the pace informed about it.
     ///
     /// The first poll only registers the socket. The second comes after the loop has served all connections that were
-    /// ready, and reads the first request, or begins the TLS handshake.
-    pub(crate) async fn run(self, mut connection: BoxFuture<'static, ()>) {
-        let pace = Arc::clone(&self.pace);
-        let kind = self.kind;
+    /// ready, and reads the first request, or begins the TLS handshake. These two are the cost of a start.
+    pub(crate) async fn run(mut self, mut connection: BoxFuture<'static, ()>) {
         let mut round = pin!(tokio::task::yield_now());
-        let mut start = Some(self);
         let mut cost = Duration::ZERO;
         poll_fn(|cx| {
-            if start.is_none() {
-                return connection.as_mut().poll(cx);
-            }
-            let has_had_round = round.as_mut().poll(cx).is_ready();
-            let began = Instant::now();
+            let began = self.is_starting.then(Instant::now);
             let polled = connection.as_mut().poll(cx);
-            cost += began.elapsed();
-            if has_had_round {
-                pace.state.lock().record_cost(cost);
-                start = None;
+            if self.is_leaving {
+                self.set_in_line(has_request_in_line());
+            }
+            if let Some(began) = began {
+                cost += began.elapsed();
+                if round.as_mut().poll(cx).is_ready() {
+                    self.pace.state.lock().record_cost(cost);
+                    self.end_starting();
+                }
             }
             polled
         })
         .await;
         if was_refused() {
-            pace.state.lock().record_waste(kind, Instant::now());
+            self.pace.record_departure(Some(self.kind), Instant::now());
         }
     }
-}
 
-impl Drop for Start {
-    fn drop(&mut self) {
+    fn end_starting(&mut self) {
+        if !std::mem::take(&mut self.is_starting) {
+            return;
+        }
         let mut state = self.pace.state.lock();
         state.starting -= 1;
         if state.starting == state.max_starting() / 2 {
             self.pace.acceptor.unpark();
         }
     }
+
+    fn set_in_line(&mut self, is_in_line: bool) {
+        if std::mem::replace(&mut self.is_in_line, is_in_line) == is_in_line {
+            return;
+        }
+        let mut state = self.pace.state.lock();
+        if is_in_line {
+            state.in_line += 1;
+            return;
+        }
+        state.in_line -= 1;
+        if state.in_line == state.max_in_line() / 2 {
+            self.pace.acceptor.unpark();
+        }
+    }
 }
 
-#[cfg(all(test, target_os = "linux"))]
-impl Pace {
-    /// Lets no connection of this kind start until the clock advances.
-    pub(super) fn close(&self, kind: ConnectionKind) {
-        let mut state = self.state.lock();
-        state.cost = MAX_COST;
-        state.waste = 1.0;
-        state.wasteful.insert(kind);
+impl Drop for Start {
+    fn drop(&mut self) {
+        self.end_starting();
+        self.set_in_line(false);
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::VecDeque;
-
-    use firn_replica::cancellation::Cancellation;
-    use firn_service::line::Class;
-
-    use super::*;
-
-    const COST: Duration = Duration::from_micros(100);
-    const SECOND: Duration = Duration::from_secs(1);
-
-    fn kind(class: &'static str) -> ConnectionKind {
-        ConnectionKind::new([127, 0, 0, 1].into(), Class::named(class))
-    }
-
-    /// An endless supply of new connections for one CPU.
-    struct Flood {
-        pace: Arc<Pace>,
-        kind: ConnectionKind,
-        now: Instant,
-        /// When the clients of started connections will leave.
-        departures: VecDeque<Instant>,
-    }
-
-    impl Flood {
-        fn new() -> Self {
-            let pace = Pace::new(1);
-            pace.state.lock().cost = COST;
-            Self {
-                pace,
-                kind: kind("range"),
-                now: Instant::now(),
-                departures: VecDeque::new(),
-            }
-        }
-
-        /// Returns the share of `time` that went to starts. Each client leaves after `patience`, if it has that.
-        fn run(&mut self, time: Duration, patience: Option<Duration>) -> f64 {
-            let end = self.now + time;
-            let mut used = Duration::ZERO;
-            while self.now < end {
-                while self.departures.pop_front_if(|at| *at <= self.now).is_some() {
-                    self.pace.state.lock().record_waste(kind("range"), self.now);
-                }
-                if !self.pace.may_start(self.kind, self.now) {
-                    self.now += MAX_SLEEP;
-                    continue;
-                }
-                drop(self.pace.start(self.kind, self.now));
-                self.departures.extend(patience.map(|time| self.now + time));
-                self.now += COST;
-                used += COST;
-            }
-            used.div_duration_f64(time)
-        }
-    }
-
-    #[test]
-    fn starts_get_all_the_time_unless_the_event_loops_are_behind() {
-        let mut flood = Flood::new();
-        assert!(flood.run(SECOND, None) > 0.99);
-        let start = |_| flood.pace.start(flood.kind, flood.now);
-        let waiting: Vec<_> = (0..MAX_STARTING_PER_CPU).map(start).collect();
-        let share = flood.run(SECOND, None);
-        assert!((0.11..0.13).contains(&share), "{share}");
-        drop(waiting);
-        assert!(flood.run(SECOND, None) > 0.99);
-    }
-
-    #[test]
-    fn clients_that_leave_waste_a_small_share_and_do_no_lasting_harm() {
-        for patience in [SECOND / 10, SECOND, 3 * SECOND] {
-            let mut flood = Flood::new();
-            flood.run(20 * SECOND, Some(patience));
-            let share = flood.run(30 * SECOND, Some(patience));
-            assert!((0.02..0.045).contains(&share), "{patience:?}: {share}");
-            flood.run(patience + 6 * SECOND, None);
-            assert!(flood.run(SECOND, None) > 0.99, "{patience:?}");
-        }
-    }
-
-    #[test]
-    fn clients_that_leave_slow_no_other_kind() {
-        let mut flood = Flood::new();
-        flood.run(10 * SECOND, Some(SECOND));
-        flood.kind = kind("get");
-        assert!(flood.run(SECOND, None) > 0.99);
-    }
-
-    #[test]
-    fn a_single_departure_slows_nobody() {
-        let mut flood = Flood::new();
-        flood.departures.push_back(flood.now);
-        assert!(flood.run(SECOND, None) > 0.99);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_connection_reports_its_start_and_its_refusal() {
-        for is_wasted in [false, true] {
-            let pace = Flood::new().pace;
-            let (end, ended) = tokio::sync::oneshot::channel();
-            let connection = Box::pin(async move {
-                ended.await.unwrap();
-                let client = Cancellation::current();
-                client.connection().unwrap().lock().was_refused = is_wasted;
-            });
-            let run = pace.start(kind("range"), Instant::now()).run(connection);
-            let task = tokio::spawn(Cancellation::of_client(|| false).scope(run));
-            assert_eq!(pace.state.lock().starting, 1);
-            // A client that sends nothing must not count as a delay of the loop.
-            tokio::time::sleep(SECOND).await;
-            assert_eq!(pace.state.lock().starting, 0);
-            end.send(()).unwrap();
-            task.await.unwrap();
-            assert_eq!(pace.state.lock().waste > 0.0, is_wasted);
-        }
-    }
-}
+mod tests;

@@ -130,11 +130,7 @@ impl RespFrontend {
         let refusal = format!("-{} {}\r\n", error.code.resp_prefix(), error.detail);
         let settings = Settings {
             proto: host::PROTO,
-            inspect: |_| FirstRequest {
-                class: Class::named("redis"),
-                is_urgent: false,
-                timeout: None,
-            },
+            inspect,
             refusal: handshake.if_plaintext(&refusal),
             max_connections: max_clients,
             metrics,
@@ -150,6 +146,16 @@ impl RespFrontend {
         drop(alive);
         reached(&mut phase, Phase::Aborting).await;
         frontend.abort();
+    }
+}
+
+/// Most clients begin with a handshake, so only a probe can be told from the others.
+fn inspect(input: &[u8]) -> FirstRequest {
+    let name = input.strip_prefix(b"*1\r\n$4\r\n").unwrap_or(input);
+    FirstRequest {
+        class: Class::named("redis"),
+        is_urgent: name.trim_ascii_end().eq_ignore_ascii_case(b"ping"),
+        timeout: None,
     }
 }
 
@@ -299,4 +305,17 @@ fn start_worker(
         tracing::error!(%error, "cannot start a RESP worker thread; lower threads.resp");
     }
     sender
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lone_ping_is_a_probe() {
+        assert!(inspect(b"*1\r\n$4\r\nPING\r\n").is_urgent);
+        assert!(inspect(b"ping\n").is_urgent);
+        assert!(!inspect(b"PING\r\nKEYS *\r\n").is_urgent);
+        assert!(!inspect(b"").is_urgent);
+    }
 }

@@ -144,16 +144,14 @@ async fn waiting_connections_are_refused_at_their_deadline_or_when_their_client_
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_connections_count_against_the_limit() {
+async fn waiting_connections_count_against_the_limit_and_keep_no_probe_out() {
     let mut fixture = Fixture::new();
     fixture.close();
     let clients: Vec<_> = (0..LIMIT + 1).map(|_| fixture.send("get")).collect();
-    assert_started(&fixture.run().await, []);
-    let connections = fixture.acceptor.settings.metrics.connections.clone();
-    assert_eq!(connections.get(), LIMIT as i64);
-    tokio::time::advance(3 * LONG_GAP).await;
     let started = fixture.run().await;
-    assert_eq!(started.len(), clients.len());
-    let is_beyond_limit = |it: &&Accepted| matches!(it.admission, Admission::BeyondLimit(_));
-    assert_eq!(started.iter().filter(is_beyond_limit).count(), 1);
+    assert_started(&started, clients.last());
+    assert!(matches!(started[0].admission, Admission::BeyondLimit(_)));
+    tokio::time::advance(LONG_GAP).await;
+    let started = fixture.run().await;
+    assert_eq!(started.len(), LIMIT as usize);
 }
