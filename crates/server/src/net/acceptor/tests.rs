@@ -82,6 +82,7 @@ fn assert_started<'a>(started: &[Accepted], clients: impl IntoIterator<Item = &'
 #[track_caller]
 fn assert_refused(client: &mut TcpStream) {
     let mut reply = String::new();
+    client.set_read_timeout(Some(LONG_GAP)).unwrap();
     client.read_to_string(&mut reply).unwrap();
     assert_eq!(reply, REFUSAL);
 }
@@ -135,7 +136,12 @@ async fn waiting_connections_are_refused_at_their_deadline_or_when_their_client_
     assert_started(&fixture.run().await, []);
     give_up(&[&leaving]);
     tokio::time::advance(LONG_GAP).await;
-    assert_started(&fixture.run().await, [&patient]);
+    let mut started = fixture.run().await;
+    // Those refusals have closed the pace again.
+    tokio::time::advance(LONG_GAP).await;
+    started.extend(fixture.run().await);
+    assert_started(&started, [&patient]);
+    drop(started);
     assert_refused(&mut hasty);
     assert_refused(&mut leaving);
     let metrics = &fixture.acceptor.settings.metrics;
