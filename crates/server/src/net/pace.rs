@@ -9,8 +9,10 @@
 //!
 //! | There is no room | For | Gap |
 //! |---|---|---|
-//! | while 200 ms of starts wait for the event loops; or 32 for each CPU, if clients are leaving | all | 8 starts |
+//! | while 200 ms of starts wait for the event loops, or under strain 12 ms or 32 for each CPU | all | 8 starts |
 //! | while 16 new connections for each CPU have a request in a line | kinds whose clients are leaving | 32 starts |
+//!
+//! The server is *under strain* if clients are leaving, or the last start has waited 100 ms for its loop.
 //!
 //! For example, 3,000 new connections a second each send a range, and one CPU can answer 1,000. After a second, the
 //! first client leaves. From then on, a connection of that kind starts when one of the 16 has had its reply. The others
@@ -31,8 +33,11 @@ use tokio::time::Instant;
 
 /// The event loops are behind if the starts that wait for them would take this long.
 const MAX_STARTING_TIME: Duration = Duration::from_millis(200);
-/// While clients are leaving, they are behind if this many starts wait for each CPU. Half as many connections of
-/// those clients' kinds may have a request in a line.
+/// Under strain, this part of that time is enough. A connection may have used most of its timeout when it starts, and
+/// with TLS it then needs three rounds of its loop.
+const STRAIN_DIVISOR: u32 = 16;
+/// Under strain, so many starts for each CPU are enough too. Half as many connections of kinds whose clients are
+/// leaving may have a request in a line.
 const MAX_STARTING_PER_CPU: usize = 32;
 /// While the loops are behind, starts get this part of their time.
 const START_SHARE_DIVISOR: u32 = 8;
@@ -65,6 +70,8 @@ struct State {
     cost: Duration,
     /// The connections that have started, and that their event loop has not served yet.
     starting: usize,
+    /// How long the last of those has waited for its loop.
+    loop_delay: Duration,
     last_start: LastStart,
     /// Until when the clients of each kind count as leaving.
     leaving: HashMap<ConnectionKind, Instant>,
@@ -90,10 +97,13 @@ impl State {
 
     /// The gap between any two starts.
     fn gap(&self, now: Instant) -> Duration {
-        let are_loops_behind = if now < self.any_leaving_until {
+        let starting_time = self.cost * self.starting as u32;
+        let is_strained = now < self.any_leaving_until || self.loop_delay >= MAX_STARTING_TIME / 2;
+        let are_loops_behind = if is_strained {
             self.starting >= self.max_starting()
+                || starting_time >= MAX_STARTING_TIME / STRAIN_DIVISOR
         } else {
-            self.cost * self.starting as u32 >= MAX_STARTING_TIME
+            starting_time >= MAX_STARTING_TIME
         };
         if !are_loops_behind {
             return Duration::ZERO;
@@ -118,7 +128,8 @@ impl State {
         due.max(self.last_leaving_start.0 + self.leaving_gap())
     }
 
-    fn record_cost(&mut self, cost: Duration) {
+    fn record_start(&mut self, cost: Duration, loop_delay: Duration) {
+        self.loop_delay = loop_delay;
         let latest = cost.min(MAX_COST) / self.cpus;
         self.cost = (self.cost * (COST_SAMPLES - 1) + latest) / COST_SAMPLES;
     }
@@ -139,6 +150,7 @@ impl Pace {
             cpus,
             cost: Duration::ZERO,
             starting: 0,
+            loop_delay: Duration::ZERO,
             last_start: LastStart(now),
             leaving: HashMap::new(),
             any_leaving_until: now,
@@ -200,6 +212,7 @@ impl Pace {
         Start {
             pace: Arc::clone(self),
             kind,
+            since: now,
             is_leaving,
             is_starting: true,
             is_in_line: false,
@@ -212,6 +225,7 @@ impl Pace {
 pub(crate) struct Start {
     pace: Arc<Pace>,
     kind: ConnectionKind,
+    since: Instant,
     /// Whether the clients of its kind were leaving then.
     is_leaving: bool,
     /// Whether it counts in [`State::starting`].
@@ -244,7 +258,8 @@ impl Start {
             if let Some(began) = began {
                 cost += began.elapsed();
                 if round.as_mut().poll(cx).is_ready() {
-                    self.pace.state.lock().record_cost(cost);
+                    let loop_delay = began - self.since;
+                    self.pace.state.lock().record_start(cost, loop_delay);
                     self.end_starting();
                 }
             }

@@ -76,6 +76,19 @@ fn a_burst_starts_at_full_speed_unless_it_is_huge_or_clients_are_leaving() {
 }
 
 #[test]
+fn a_slow_loop_has_room_for_only_a_few_expensive_starts() {
+    let server = Server::new();
+    let mut state = server.pace.state.lock();
+    state.cost = 30 * COST;
+    state.starting = 5;
+    assert_eq!(state.gap(server.now), Duration::ZERO);
+    state.record_start(30 * COST, MAX_STARTING_TIME);
+    assert_eq!(state.gap(server.now), 240 * COST);
+    state.starting = 4;
+    assert_eq!(state.gap(server.now), Duration::ZERO);
+}
+
+#[test]
 fn a_kind_whose_clients_leave_is_slowed_only_while_its_requests_wait() {
     let mut server = Server::new();
     server
