@@ -344,7 +344,9 @@ pub(crate) struct Run {
     /// When each full disk gets its space back.
     full: BTreeMap<NodeId, Instant>,
     /// The machine whose wall clock has jumped. Only one may be wrong, or the cluster could not tell the right time.
-    skewed_node: NodeId,
+    skewed_node: Option<NodeId>,
+    /// Until then no wall clock may jump, because a leader may still hold a reading of the last wrong one.
+    no_jump_until: Instant,
     builds: Builds,
     /// The nodes that stay down after healing.
     unavailable: BTreeSet<NodeId>,
@@ -418,7 +420,8 @@ impl Run {
             paused: BTreeMap::new(),
             crash_at_op: BTreeMap::new(),
             full: BTreeMap::new(),
-            skewed_node: 1,
+            skewed_node: None,
+            no_jump_until: Instant::now(),
             builds: Builds::default(),
             unavailable: BTreeSet::new(),
             happened: BTreeMap::new(),
@@ -626,16 +629,7 @@ impl Run {
                 let time = Duration::from_millis(self.rng.between(100, 3000));
                 self.cluster.stop_disk(chosen.unwrap_or(any), time);
             }
-            Fault::WallJump => {
-                let hour = 3_600_000;
-                let jump = self.rng.below(2 * hour) as i64 - hour as i64;
-                let machines = &self.cluster.machines;
-                if let Some(before) = machines.get(&self.skewed_node) {
-                    before.wall.store(0, Ordering::Relaxed);
-                }
-                machines[&any].wall.store(jump, Ordering::Relaxed);
-                self.skewed_node = any;
-            }
+            Fault::WallJump => self.jump_wall_clock(any),
             Fault::Pause => {
                 let chosen = self.cluster.leader().filter(|_| self.rng.one_in(2));
                 let id = chosen.unwrap_or(any);
@@ -695,6 +689,27 @@ impl Run {
         if let Some(process) = self.cluster.process(id) {
             process.pause();
             self.paused.insert(id, Instant::now() + length);
+        }
+    }
+
+    /// Sets the wall clock of a node up to an hour forward or back. If another node's is wrong, corrects that instead.
+    ///
+    /// A leader reads the clocks one after the other. If one became wrong just as another was corrected, it could get
+    /// both wrong readings, which are a majority.
+    fn jump_wall_clock(&mut self, id: NodeId) {
+        const HOUR_MS: u64 = 3_600_000;
+        let jump_ms = self.rng.below(2 * HOUR_MS) as i64 - HOUR_MS as i64;
+        let machines = &self.cluster.machines;
+        if let Some(other) = self.skewed_node.take_if(|skewed| *skewed != id) {
+            if let Some(machine) = machines.get(&other) {
+                machine.wall.store(0, Ordering::Relaxed);
+            }
+            let longest_sampling = 2 * self.plan.settings.timing.election_max;
+            self.no_jump_until = Instant::now() + longest_sampling;
+        }
+        if Instant::now() >= self.no_jump_until {
+            machines[&id].wall.store(jump_ms, Ordering::Relaxed);
+            self.skewed_node = Some(id);
         }
     }
 

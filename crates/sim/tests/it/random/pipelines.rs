@@ -56,3 +56,10 @@ fn the_replies_of_a_cluster_are_true() {
 fn the_replies_of_shards_are_true() {
     run_all((0..sized(4, 12)).map(PipelinePlan::sharded));
 }
+
+/// In this seed, a second wall clock is to jump while a restarted leader reads the clocks.
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn a_leader_never_reads_two_wrong_clocks() {
+    run_checked(PipelinePlan::sharded(20_270_104_434));
+}
