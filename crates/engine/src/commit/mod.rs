@@ -204,6 +204,13 @@ impl Ticket {
         self.appended.acked || self.core.snapshots.published() >= self.appended.commit.last
     }
 
+    /// Whether other writers are likely to share this write's fsync if it starts a little later. That is so if several
+    /// were waiting in [`Ticket::on_ack`] at the last acknowledgement.
+    #[doc(hidden)]
+    pub fn expects_other_writers(&self) -> bool {
+        self.core.acks.were_several_waiting()
+    }
+
     /// Waits for the acknowledgement. Fails if the WAL failed, in which case the write may or may not survive
     /// ([`Error::is_outcome_unknown`]).
     pub fn wait(self) -> Result<Commit> {

@@ -17,6 +17,7 @@
 //! `cargo xtask loom` model-checks this module.
 
 use std::collections::VecDeque;
+use std::sync::atomic::AtomicBool;
 
 use firn_io::wal::Lsn;
 
@@ -109,7 +110,11 @@ struct AckList {
 
 /// Callbacks that wait for the publication of their batches.
 #[derive(Default)]
-pub struct Acks(Mutex<AckList>);
+pub struct Acks {
+    list: Mutex<AckList>,
+    /// See [`Acks::were_several_waiting`]. It is only a hint, so loom does not model it.
+    were_several_waiting: AtomicBool,
+}
 
 impl std::fmt::Debug for Acks {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -122,7 +127,7 @@ impl Acks {
     /// known. Returns whether the callback was queued.
     pub fn add(&self, published: &Published, last: SeqNo, run: AckFn) -> bool {
         let result = {
-            let mut list = self.0.lock();
+            let mut list = self.list.lock();
             // A publisher sets the sequence number before it takes this lock. So either it finds the new callback, or
             // this thread sees the new sequence number.
             if published.get() >= last {
@@ -141,7 +146,7 @@ impl Acks {
     /// Runs the callbacks of published batches.
     pub fn run(&self, published: &Published) {
         let ready: Vec<Ack> = {
-            let mut list = self.0.lock();
+            let mut list = self.list.lock();
             let published = published.get();
             let mut ready = Vec::new();
             let mut index = 0;
@@ -152,6 +157,11 @@ impl Acks {
                     index += 1;
                 }
             }
+            if !ready.is_empty() {
+                let were_several = ready.len() + list.waiting.len() > 1;
+                self.were_several_waiting
+                    .store(were_several, Ordering::Relaxed);
+            }
             ready
         };
         for ack in ready {
@@ -159,10 +169,15 @@ impl Acks {
         }
     }
 
+    /// Whether more than one callback was waiting when the last ones ran.
+    pub fn were_several_waiting(&self) -> bool {
+        self.were_several_waiting.load(Ordering::Relaxed)
+    }
+
     /// Records a WAL failure and runs all queued callbacks. Later callbacks run immediately.
     pub fn fail(&self, published: &Published, error: &Error) {
         let (acks, published) = {
-            let mut list = self.0.lock();
+            let mut list = self.list.lock();
             list.failed.get_or_insert_with(|| error.duplicate());
             (std::mem::take(&mut list.waiting), published.get())
         };
@@ -181,3 +196,30 @@ impl Acks {
 
 #[cfg(all(test, loom))]
 mod loom_tests;
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_writers_that_overlap_count_as_several() {
+        let acks = Acks::default();
+        let published = Published::default();
+        let wait_for = |last| assert!(acks.add(&published, SeqNo(last), Box::new(drop)));
+        let were_several_at = |last| {
+            published.set(SeqNo(last));
+            acks.run(&published);
+            acks.were_several_waiting()
+        };
+        wait_for(1);
+        assert!(!were_several_at(1));
+        wait_for(2);
+        wait_for(3);
+        assert!(were_several_at(2), "one arrived during the other's sync");
+        wait_for(4);
+        assert!(were_several_at(4), "two shared a sync");
+        assert!(were_several_at(5), "a sync without callbacks says nothing");
+        wait_for(6);
+        assert!(!were_several_at(6));
+    }
+}

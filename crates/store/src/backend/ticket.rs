@@ -67,8 +67,12 @@ impl Ticket {
     /// The write was not acknowledged. The error code says whether it may have been applied.
     pub async fn acked(self) -> Result<WriteOutcome> {
         match self {
-            Self::Local(ticket) => {
-                let ticket = yield_before_sync(ticket).await;
+            Self::Local(mut ticket) => {
+                // A yield wakes another thread of the runtime, which would only delay a lone writer. Compare
+                // PostgreSQL's `commit_siblings`.
+                if !ticket.is_acked() && ticket.expects_other_writers() {
+                    ticket = yield_before_sync(ticket).await;
+                }
                 if ticket.is_acked() {
                     let commit = Ok(ticket.commit());
                     return Ok(WriteOutcome { index: 0, commit });
@@ -120,9 +124,6 @@ impl Drop for SyncOnDrop {
 ///
 /// The sync starts only when a ticket is waited for. If the request is cancelled during the yield, this starts it.
 async fn yield_before_sync(ticket: firn_engine::Ticket) -> firn_engine::Ticket {
-    if ticket.is_acked() {
-        return ticket;
-    }
     let mut guard = SyncOnDrop(Some(ticket));
     tokio::task::yield_now().await;
     match guard.0.take() {
@@ -150,9 +151,9 @@ mod tests {
         let mut batch = WriteBatch::new();
         batch.put(&db.default_namespace(), b"key", b"").unwrap();
         let ticket = db.submit(batch, &WriteOptions::sync()).unwrap();
-        let mut acked = Box::pin(Ticket::Local(ticket).acked());
-        let _ = poll_fn(|cx| Poll::Ready(acked.as_mut().poll(cx))).await;
-        drop(acked);
+        let mut yielding = Box::pin(yield_before_sync(ticket));
+        let _ = poll_fn(|cx| Poll::Ready(yielding.as_mut().poll(cx))).await;
+        drop(yielding);
         let visible = async {
             while db.get(b"key").unwrap().is_none() {
                 tokio::task::yield_now().await;
