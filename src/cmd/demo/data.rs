@@ -41,7 +41,7 @@ impl Data {
     }
 
     /// Random letters, which LZ4 does not compress.
-    fn value(&self, key: &[u8]) -> Vec<u8> {
+    pub(super) fn value(&self, key: &[u8]) -> Vec<u8> {
         const LETTERS: u8 = 26;
         let mut value = vec![0; self.value_bytes];
         Rng::new(xxh3_64(key)).fill_bytes(&mut value);

@@ -26,7 +26,7 @@ use crate::{debug_build, host, signals};
 pub(crate) enum Promise {
     /// One client puts, gets, reads ranges and deletes
     Latency,
-    /// The clients overwrite a store that is far larger than its memory, as fast as they can
+    /// The clients overwrite a store that is far larger than its memory in batches, and then 1,000 tasks in single puts
     Throughput,
     /// One client reads while the data grows far beyond the server's memory
     Memory,

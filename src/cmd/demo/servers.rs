@@ -45,6 +45,10 @@ pub(super) struct Server {
 }
 
 impl Server {
+    pub(super) fn address(&self) -> &str {
+        &self.http
+    }
+
     /// A client with default requests. It retries only once, so that it soon notices a killed server. Without any
     /// retry, it would send no idempotency keys.
     pub(super) fn connect(&self) -> Result<Client> {

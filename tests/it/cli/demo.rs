@@ -49,6 +49,12 @@ fn each_promise_of_one_server_is_shown_with_checked_data() {
         let report: Value = serde_json::from_slice(&dir.run(&args).ok()).unwrap();
         assert_eq!(report["rows"].as_array().unwrap().len(), rows, "{report}");
         assert!(report["checked_values"].as_u64().unwrap() > 0, "{report}");
+        if promise == "throughput" {
+            let rows = report["rows"].as_array().unwrap();
+            let shape = |row: &Value| [&row["callers"], &row["keys_per_batch"]].map(Value::as_u64);
+            assert_eq!(shape(&rows[0]), [Some(1_000), Some(1)], "{report}");
+            assert_eq!(shape(&rows[1]), [Some(1), Some(200)], "{report}");
+        }
     }
 }
 

@@ -55,20 +55,22 @@ fn fill_block(page: &mut String, name: &str, text: &str) -> Result {
     Ok(())
 }
 
-fn fill_readme(mut readme: String, demos: &Results) -> Result<String> {
+/// Each figure takes the next row that has its command, so a demo can have several.
+fn fill_readme(readme: &str, demos: &Results) -> Result<String> {
+    let mut lines = Vec::from_iter(readme.lines().map(str::to_owned));
+    let mut unfilled = lines.iter_mut();
     for figure in &demos.figures {
         let command = format!("| `{}` |", figure.system);
-        let row = readme.lines().find(|line| line.ends_with(&command));
-        let row = row.ok_or(format!("{README} has no row that ends with {command}"))?;
+        let row = unfilled.find(|line| line.ends_with(&command));
+        let row = row.ok_or(format!("{README} lacks a row that ends with {command}"))?;
         let promise = row.split('|').nth(1).unwrap_or_default();
-        let filled = format!(
+        *row = format!(
             "|{promise}| {} | {} {command}",
             figure.workload,
             tables::cell(figure)
         );
-        readme = readme.replace(row, &filled);
     }
-    Ok(readme)
+    Ok(lines.join("\n") + "\n")
 }
 
 pub(super) fn table(part: &Part, results: &Results, plotted: &[Metric]) -> String {
@@ -104,7 +106,7 @@ fn documents(root: &Path) -> Result<Vec<(String, String)>> {
             documents.push((format!("docs/{path}"), plot.draw(&results)?));
         }
         if part.name == "demos" {
-            let readme = fill_readme(read_file(&root.join(README))?, &results)?;
+            let readme = fill_readme(&read_file(&root.join(README))?, &results)?;
             if results.flaws().is_empty() {
                 documents.push((README.to_owned(), readme));
             }
@@ -156,14 +158,13 @@ mod tests {
     fn a_row_of_the_readme_keeps_its_promise_and_its_command() {
         let mut demos = Results::default();
         demos.add("a put", P50, "firn demo latency", 0.001_24);
-        let filled = fill_readme(
-            "| Quick | old | 9 s | `firn demo latency` |\n".into(),
-            &demos,
-        );
+        demos.add("a get", P50, "firn demo latency", 0.002);
+        let first = "| Quick | old | 9 s | `firn demo latency` |\n";
+        let second = "| | old | 9 s | `firn demo latency` |\n";
         assert_eq!(
-            filled.unwrap(),
-            "| Quick | a put | 1.2 ms | `firn demo latency` |\n"
+            fill_readme(&[first, second].concat(), &demos).unwrap(),
+            "| Quick | a put | 1.2 ms | `firn demo latency` |\n| | a get | 2.0 ms | `firn demo latency` |\n"
         );
-        assert!(fill_readme(String::new(), &demos).is_err());
+        assert!(fill_readme(first, &demos).is_err());
     }
 }
