@@ -111,6 +111,7 @@ fn members_are_named_by_address_or_host() {
         );
     }
     change("remove 127.1.0.4 --yes", &format!("removed {fourth}"));
+    assert_says(cluster("demote 99"), 2, "node 99 is not a member");
     let second = &nodes[1];
     change(&format!("demote {}", second.peer), "is now a learner");
     change(

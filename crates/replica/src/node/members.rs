@@ -119,6 +119,9 @@ impl Inner {
                 (ChangeMembers::AddVoterIds(ids), true)
             }
             MemberChange::Demote(ids) => {
+                if let Some(id) = ids.iter().find(|id| unknown(id)) {
+                    return Err(Error::InvalidArgument(format!("node {id} is not a member")));
+                }
                 self.check_quorum_after(&voters.difference(&ids).copied().collect())
                     .await?;
                 (ChangeMembers::RemoveVoters(ids), true)
