@@ -117,8 +117,8 @@ const LARGE_MEMORY_PER_MEMTABLE: usize = 32;
 const DISK_PER_MEMTABLE: u64 = 256;
 const MAX_MEMTABLE_BYTES: usize = 512 << 20;
 /// A disk has at least this many times the size of a default memtable. The ballast takes at most an eighth of the disk,
-/// and must have room to flush all memtables. Otherwise a full disk would stay full, whatever is deleted.
-const SMALL_DISK_PER_MEMTABLE: u64 = 8 * MAX_IMMUTABLES as u64;
+/// and needs room for a flush and two WAL segments. Otherwise a full disk could stay full, whatever is deleted.
+const SMALL_DISK_PER_MEMTABLE: u64 = 16;
 
 impl Settings {
     /// Fills in the defaults. Fails with an error that names the option if a value is invalid.
