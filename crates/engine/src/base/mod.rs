@@ -15,3 +15,5 @@ pub(crate) mod prefetch;
 pub(crate) mod read_set;
 pub(crate) mod sync;
 pub(crate) mod target;
+#[cfg(test)]
+pub(crate) mod test_stepper;

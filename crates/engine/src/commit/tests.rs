@@ -6,12 +6,12 @@ use std::path::Path;
 
 use firn_io::Env;
 use firn_io::clock::ManualClock;
-use firn_io::exec::Stepper;
 use firn_io::fs::mem::MemFs;
 use firn_io::rng::{Rng, SeededEntropy};
 
 use super::*;
 use crate::base::batch::Condition;
+use crate::base::test_stepper::stepper;
 use crate::{Db, Namespace, Options};
 
 const START_MS: u64 = 1_700_000_000_000;
@@ -22,7 +22,7 @@ fn open() -> (Db, Arc<ManualClock>) {
         fs: Arc::new(MemFs::new()),
         clock: clock.clone(),
         entropy: Arc::new(SeededEntropy::new(1)),
-        exec: Arc::new(Stepper::new(1, clock.clone())),
+        exec: stepper(1, clock.clone()),
     };
     let options = Options {
         memory_bytes: 8 << 20,

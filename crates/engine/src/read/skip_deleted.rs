@@ -325,11 +325,11 @@ impl Scan {
 mod tests {
     use firn_io::Env;
     use firn_io::clock::ManualClock;
-    use firn_io::exec::Stepper;
     use firn_io::fs::mem::MemFs;
     use firn_io::rng::SeededEntropy;
 
     use super::*;
+    use crate::base::test_stepper::stepper;
     use crate::{Db, Options};
 
     /// A scan still sees a key that is deleted after the scan began, while a deleted range is being discovered.
@@ -339,7 +339,7 @@ mod tests {
             let clock = Arc::new(ManualClock::new(1_800_000_000_000));
             let env = Env {
                 fs: Arc::new(MemFs::new()),
-                exec: Arc::new(Stepper::new(1, clock.clone())),
+                exec: stepper(1, clock.clone()),
                 entropy: Arc::new(SeededEntropy::new(1)),
                 clock,
             };

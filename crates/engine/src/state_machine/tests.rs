@@ -13,6 +13,7 @@ use firn_io::rng::{Rng, SeededEntropy};
 use crate::base::batch::{BatchReader, Condition, Requirement, WriteBatch};
 use crate::base::key::{NamespaceId, SeqNo};
 use crate::base::options::Options;
+use crate::base::test_stepper::stepper;
 use crate::read::watch::{Step as WatchStep, WatchOptions};
 use crate::state_machine::apply::{Applier, Change, Outcome};
 use crate::state_machine::state::ExternalLog;
@@ -72,7 +73,7 @@ impl Node {
     /// Opens a node on `fs`, a file system that wraps `disk`.
     fn open_on(fs: Arc<dyn Fs>, disk: MemFs, seed: u64, options: Options) -> Self {
         let clock = Arc::new(ManualClock::new(7));
-        let exec = Arc::new(Stepper::new(seed, clock.clone()));
+        let exec = stepper(seed, clock.clone());
         let env = Env {
             fs,
             clock: clock.clone(),
@@ -246,8 +247,6 @@ fn replay_after_crashes_gives_the_same_state_at_every_entry() {
                 let modes = [CrashMode::DropUnsynced, CrashMode::KeepAll, CrashMode::Torn];
                 let disk = node.disk.crash(rng.next_u64(), modes[rng.index(3)]);
                 let flushed_index = node.log.flushed.load(Ordering::Relaxed);
-                node.exec.clear();
-                std::mem::forget(node.db);
                 node = Node::open(disk, rng.next_u64());
                 let (applied, owner) = node.applier.applied();
                 let index = applied.map_or(0, |at| at.index);
@@ -288,7 +287,7 @@ fn a_checkpoint_is_the_state_after_one_entry() {
     let clock = Arc::new(ManualClock::new(7));
     let env = Env {
         fs: Arc::new(node.disk.clone()),
-        exec: Arc::new(Stepper::new(3, clock.clone())),
+        exec: stepper(3, clock.clone()),
         entropy: Arc::new(SeededEntropy::new(3)),
         clock: clock.clone(),
     };
@@ -319,7 +318,7 @@ fn test_env(disk: &MemFs) -> Env {
     let clock = Arc::new(ManualClock::new(7));
     Env {
         fs: Arc::new(disk.clone()),
-        exec: Arc::new(Stepper::new(1, clock.clone())),
+        exec: stepper(1, clock.clone()),
         entropy: Arc::new(SeededEntropy::new(1)),
         clock,
     }
@@ -489,8 +488,6 @@ fn watches_of_two_replicas_agree_across_crashes() {
             }
             if rng.one_in(20) {
                 let disk = node.disk.crash(rng.next_u64(), CrashMode::DropUnsynced);
-                node.exec.clear();
-                std::mem::forget(node.db);
                 node = Node::open(disk, rng.next_u64());
                 // After the crash the watch position may be ahead of this replica, but never ahead of the other.
                 let version = last_version(&node);

@@ -178,8 +178,6 @@ fn run_repair(seed: u64, counts: &mut RepairCounts) {
             crashes += 1;
             let modes = [CrashMode::DropUnsynced, CrashMode::KeepAll, CrashMode::Torn];
             let disk = node.disk.crash(rng.next_u64(), modes[rng.index(3)]);
-            node.exec.clear();
-            std::mem::forget(node.db);
             node = Node::open_as(disk, rng.next_u64(), many_blocks());
             let index = node.next();
             if index > 0 {
