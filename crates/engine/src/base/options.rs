@@ -80,8 +80,6 @@ pub struct Options {
     ///
     /// * Below 2 GiB of memory: 1/8 of the memory, between 1 MiB and 64 MiB.
     /// * From 2 GiB on: 1/32 of the memory, but at most 512 MiB, at most 1/256 of the disk, and at least 64 MiB.
-    ///
-    /// On a disk below 1 GiB, it is also at most 1/16 of the disk, so that a full disk has room for its flush.
     pub memtable_bytes: Option<usize>,
     /// Size of the block cache in bytes. Default (`None`): the memory left after memtables and a reserve for background
     /// work.

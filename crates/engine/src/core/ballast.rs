@@ -31,6 +31,8 @@ use crate::core::{Core, USUAL_MEMTABLE_BYTES, remove_quietly};
 const MIN_BYTES: u64 = 4 << 20;
 /// Bytes of ballast for each byte of the store.
 const BYTES_PER_STORED_BYTE: u64 = 2;
+/// The disk has at least this many bytes for each byte of ballast.
+const DISK_BYTES_PER_BALLAST_BYTE: u64 = 8;
 /// The estimated bytes that deleting one entry takes in the WAL, besides the key.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
 /// The bytes that a namespace counts as, besides its data. Even its smallest flush takes a block of the disk.
@@ -137,13 +139,18 @@ impl Core {
     /// The space that puts need after a full disk of this size: the ballast, and the flush of one memtable.
     ///
     /// In a small store, the memtable counts only as far as the ballast covers it, because the space is checked again
-    /// at that point. Otherwise a store of a few keys would refuse puts for ever, with 60 MiB free.
+    /// at that point. Otherwise a store of a few keys would refuse puts for ever, with 60 MiB free. A small disk may
+    /// never have room for a whole memtable. There it counts with its present size, or with the ballast's share of the
+    /// disk if that is more.
     pub(crate) fn bytes_to_resume(&self, disk_bytes: u64) -> u64 {
         let target = self.ballast_target(disk_bytes);
-        let flush_bytes = target
+        let memtable_bytes = target
             .covered_memtable_bytes
-            .min(self.settings.memtable_bytes);
-        target.bytes.saturating_add(flush_bytes as u64)
+            .min(self.settings.memtable_bytes) as u64;
+        let unflushed_bytes = self.memtables_bytes.load(Ordering::Relaxed) as u64;
+        let small_disk_bytes = unflushed_bytes.max(disk_bytes / DISK_BYTES_PER_BALLAST_BYTE);
+        let flush_bytes = memtable_bytes.min(small_disk_bytes);
+        target.bytes.saturating_add(flush_bytes)
     }
 
     fn fit_ballast(&self, known_bytes: &mut Option<u64>) -> Result<()> {
@@ -260,6 +267,6 @@ impl Core {
         let flush = (settings.memtable_bytes as u64 * 5 / 4).saturating_add(log);
         configured_bytes
             .min((disk_bytes / 100).max(flush))
-            .min(disk_bytes / 8)
+            .min(disk_bytes / DISK_BYTES_PER_BALLAST_BYTE)
     }
 }

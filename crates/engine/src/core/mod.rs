@@ -116,9 +116,6 @@ pub(crate) const USUAL_MEMTABLE_BYTES: usize = 64 << 20;
 const LARGE_MEMORY_PER_MEMTABLE: usize = 32;
 const DISK_PER_MEMTABLE: u64 = 256;
 const MAX_MEMTABLE_BYTES: usize = 512 << 20;
-/// A disk has at least this many times the size of a default memtable. The ballast takes at most an eighth of the disk,
-/// and needs room for a flush and two WAL segments. Otherwise a full disk could stay full, whatever is deleted.
-const SMALL_DISK_PER_MEMTABLE: u64 = 16;
 
 impl Settings {
     /// Fills in the defaults. Fails with an error that names the option if a value is invalid.
@@ -126,7 +123,7 @@ impl Settings {
         Self::for_disk(given, u64::MAX)
     }
 
-    /// Like [`Settings::new`], on a disk of this size. Some network file systems report 0, which means unknown.
+    /// Like [`Settings::new`], on a disk of this size.
     pub(crate) fn for_disk(given: Options, disk_bytes: u64) -> Result<Self> {
         let wrong = |detail: String| Err(Error::InvalidArgument(detail));
         if given.memory_bytes < MIN_MEMORY_BYTES {
@@ -155,17 +152,13 @@ impl Settings {
             return wrong("compression zstd needs a build with the feature \"zstd\"".into());
         }
         let memory = given.memory_bytes;
-        let part_of_disk = |divisor| usize::try_from(disk_bytes / divisor).unwrap_or(usize::MAX);
-        let mut default_bytes = memory / 8;
-        if disk_bytes > 0 {
-            default_bytes = default_bytes.min(part_of_disk(SMALL_DISK_PER_MEMTABLE));
-        }
         let usual_bytes = given
             .memtable_bytes
-            .unwrap_or(default_bytes.clamp(1 << 20, USUAL_MEMTABLE_BYTES))
+            .unwrap_or_else(|| (memory / 8).clamp(1 << 20, USUAL_MEMTABLE_BYTES))
             .max(16 << 10);
+        let by_disk = usize::try_from(disk_bytes / DISK_PER_MEMTABLE).unwrap_or(usize::MAX);
         let large_bytes = (memory / LARGE_MEMORY_PER_MEMTABLE)
-            .min(part_of_disk(DISK_PER_MEMTABLE))
+            .min(by_disk)
             .min(MAX_MEMTABLE_BYTES);
         let memtable_bytes = match given.memtable_bytes {
             Some(_) => usual_bytes,
@@ -849,14 +842,6 @@ mod tests {
             assert_eq!(settings.memtable_bytes, memtable_mib << 20);
             assert_eq!(settings.sstable_bytes, 64 << 20);
             assert_eq!(settings.log_segment_bytes, 8 << 20);
-        }
-    }
-
-    #[test]
-    fn only_a_disk_known_to_be_below_one_gib_shrinks_the_memtables() {
-        for (disk_mib, memtable_mib) in [(1_024, 64), (1_008, 63), (64, 4), (4, 1), (0, 64)] {
-            let settings = Settings::for_disk(Options::default(), disk_mib << 20).unwrap();
-            assert_eq!(settings.memtable_bytes, memtable_mib << 20);
         }
     }
 }

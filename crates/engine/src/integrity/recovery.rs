@@ -56,7 +56,7 @@ use crate::core::watched_reads::WatchedReads;
 use crate::core::{Ballast, IdleLog};
 use crate::core::{
     CommitState, Core, Gate, MAX_PRELOADED_TABLES, RECORD_BATCH, RECORD_DROP, Removals, Settings,
-    TableCache, Trees, WorkState,
+    TableCache, Trees, USUAL_MEMTABLE_BYTES, WorkState,
 };
 use crate::state_machine::state::{External, ExternalLog};
 use crate::state_machine::wal_check;
@@ -116,10 +116,8 @@ fn open_as(
     if !read_only {
         lock = Some(create_and_lock(&env, dir)?);
     }
-    if settings.given.memtable_bytes.is_none() {
-        // A database must also open on a file system that cannot tell its size.
-        let disk_bytes = env.fs.space(dir).map_or(0, |space| space.total);
-        settings = Settings::for_disk(settings.given, disk_bytes)?;
+    if settings.memtable_bytes > USUAL_MEMTABLE_BYTES {
+        settings = Settings::for_disk(settings.given, env.fs.space(dir)?.total)?;
     }
     let open = |lock: &mut Option<_>, is_full| {
         let environment = (env.clone(), external.clone());
