@@ -21,6 +21,7 @@ use crate::cluster::{Cluster, WRITE_TIMEOUT};
 use crate::pipelines::clients::{Clients, SECOND_DATABASE};
 use crate::pipelines::disconnects;
 use crate::pipelines::model::MIDDLE_KEY;
+use crate::progress::wait_until_well;
 use crate::shards::operator::start_move;
 use crate::shards::store::{Store, StorePlan, ask};
 use crate::shards::swarm::{ShardPlan, fault_phase, run_store};
@@ -123,6 +124,10 @@ pub async fn run(mut plan: PipelinePlan) -> Report {
         if !plan.has(Fault::RateLimit) && store.violations().is_empty() {
             if plan.has(Fault::FullDisk) || plan.has(Fault::FullDisks) {
                 store.wait_healed(TIME_TO_NOTICE_SPACE).await?;
+            }
+            // A node whose disk was slow may refuse requests until its measurement of that has faded.
+            for run in &store.runs {
+                wait_until_well(&run.cluster).await?;
             }
             let rng = Rng::new(store.rng.next_u64());
             store.supervise(disconnects::run(&clients, rng)).await??;

@@ -63,3 +63,10 @@ fn the_replies_of_shards_are_true() {
 fn a_leader_never_reads_two_wrong_clocks() {
     run_checked(PipelinePlan::sharded(20_270_104_434));
 }
+
+/// In this seed, a node still counts its disk as slow when the faults have ended.
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn clients_disconnect_only_after_a_slow_disk_has_recovered() {
+    run_checked(PipelinePlan::new(20_270_105_007, 5));
+}
