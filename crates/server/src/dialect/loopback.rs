@@ -127,7 +127,10 @@ impl Loopback {
             let session = Arc::clone(&session);
             async move {
                 let reply = match dialect_handler {
-                    None => frontend.handle(request, activity).await,
+                    None => {
+                        let (parts, body) = request.into_parts();
+                        frontend.handle(&parts, body, activity).await
+                    }
                     Some(dialect_handler) => {
                         dialect_handler
                             .handle(&frontend, request, activity, &session)

@@ -1,14 +1,14 @@
 //! Batches and multi-gets over HTTP.
 
 use firn_api::code::Code;
-use firn_api::http::{DOCUMENT_TYPE, KV_CONSISTENCY, KeyRef, MgetBody, push_typed_entry};
+use firn_api::http::{DOCUMENT_TYPE, KeyRef, MgetBody, push_typed_entry};
 use firn_api::text::{self, Enc};
 use firn_service::error::{Error, Result};
 use firn_service::request::batch::{BatchWritten, KvBatch};
 use firn_service::request::kv::Content;
 use firn_service::{Core, durability_name};
+use http::StatusCode;
 use http::request::Parts;
-use http::{HeaderValue, StatusCode};
 
 use crate::http::batch_body::parse_ops;
 use crate::http::body::Upload;
@@ -16,7 +16,7 @@ use crate::http::items::Form;
 use crate::http::query::Params;
 use crate::http::transaction::contender_of;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
-use crate::http::{Reply, RequestHandler, json_bytes, written};
+use crate::http::{Reply, RequestHandler, add_consistency, json_bytes, written};
 
 /// `POST /v1/batch`.
 pub(crate) async fn batch(
@@ -144,9 +144,7 @@ pub(crate) async fn mget(
     let render = move |_: &Core| render(&entries, enc);
     let out = frontend.service.inline_or_blocking(bytes, render).await?;
     let mut reply = json_bytes(StatusCode::OK, out);
-    reply
-        .headers_mut()
-        .insert(KV_CONSISTENCY, HeaderValue::from_static(consistency.name()));
+    add_consistency(&mut reply, consistency);
     Ok(reply)
 }
 

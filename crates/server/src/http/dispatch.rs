@@ -62,12 +62,16 @@ fn action_of(target: Target<'_>) -> Option<Action> {
 
 impl RequestHandler {
     /// Handles a request. Errors are returned as replies.
+    ///
+    /// Each connection has its own memory for this future, and with many connections that memory is not in the CPU's
+    /// cache. So the head of the request is borrowed rather than copied, and the steps that do not wait are functions
+    /// of their own, whose values live on the thread's stack.
     pub(crate) async fn handle(
         &self,
-        request: http::Request<Incoming>,
+        parts: &Parts,
+        body: Incoming,
         activity: Arc<Activity>,
     ) -> Reply {
-        let (parts, body) = request.into_parts();
         let listed = self.calls.list(&parts.headers);
         let mut body = Upload::from(body);
         activity.set_has_content_length(body.is_sized());
@@ -93,7 +97,7 @@ impl RequestHandler {
                 let is_client_busy =
                     store.is_some() && listed.as_ref().is_some_and(Listed::is_client_busy);
                 let work = pin!(self.authorize_and_dispatch(
-                    &parts,
+                    parts,
                     target,
                     &mut body,
                     &running,
@@ -108,6 +112,35 @@ impl RequestHandler {
             }
             Err(refused) => Err(refused),
         };
+        let (mut reply, code) = self.reply_of(parts, target, answer);
+        if let Some(bucket) = bucket {
+            rate::describe(bucket, self.service.store().limits(), reply.headers_mut());
+        }
+        if let Some(store) = store {
+            routing::describe(store, is_misrouted, reply.headers_mut());
+        }
+        running.add_client_wait(body.client_wait());
+        running.reply_started();
+        if !discard_body(parts, body, code).await {
+            let close = HeaderValue::from_static("close");
+            reply.headers_mut().insert(CONNECTION, close);
+        }
+        running.set_code(code);
+        if matches!(target, Some(Target::Group { .. })) {
+            // Keep a group listed for probes while its reply streams, because some of its calls may still be running.
+            running.keep_listed(listed);
+        }
+        reply.body_mut().request = Some(running);
+        reply
+    }
+
+    /// Turns a handler's result into the reply, and returns the code under which the metrics count it.
+    fn reply_of(
+        &self,
+        parts: &Parts,
+        target: Option<Target<'_>>,
+        answer: Result<Reply>,
+    ) -> (Reply, &'static str) {
         let answer = answer.and_then(|mut reply| {
             // hyper omits the body of a HEAD reply.
             if parts.method != Method::HEAD {
@@ -137,29 +170,10 @@ impl RequestHandler {
         if matches!(parts.method, Method::GET | Method::HEAD) {
             // Caches must revalidate before serving a stored reply.
             let headers = reply.headers_mut().entry(CACHE_CONTROL);
-            headers.or_insert(HeaderValue::from_static("no-cache"));
+            headers.or_insert(const { HeaderValue::from_static("no-cache") });
         }
-        self.allowed_origins
-            .add_headers(&parts, reply.headers_mut());
-        if let Some(bucket) = bucket {
-            rate::describe(bucket, self.service.store().limits(), reply.headers_mut());
-        }
-        if let Some(store) = store {
-            routing::describe(store, is_misrouted, reply.headers_mut());
-        }
-        running.add_client_wait(body.client_wait());
-        running.reply_started();
-        if !discard_body(&parts, body, code).await {
-            let close = HeaderValue::from_static("close");
-            reply.headers_mut().insert(CONNECTION, close);
-        }
-        running.set_code(code);
-        if matches!(target, Some(Target::Group { .. })) {
-            // Keep a group listed for probes while its reply streams, because some of its calls may still be running.
-            running.keep_listed(listed);
-        }
-        reply.body_mut().request = Some(running);
-        reply
+        self.allowed_origins.add_headers(parts, reply.headers_mut());
+        (reply, code)
     }
 
     /// Authenticates the request, checks its permission and dispatches it. In a sharded store, also sets

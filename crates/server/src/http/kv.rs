@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{KV_CONSISTENCY, KV_EXPIRES_AT, PREFER};
+use firn_api::http::{KV_EXPIRES_AT, PREFER};
 use firn_service::error::{Error, Result};
 use firn_service::expiry::checked_expiry;
 use firn_service::request::kv::{Condition, ValueType, Write, WriteOptions};
@@ -16,7 +16,7 @@ use crate::http::body::{ReplyBody, Upload, receive};
 use crate::http::problem::etag;
 use crate::http::query::Params;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key};
-use crate::http::{Reply, RequestHandler, empty, key_of, written};
+use crate::http::{Reply, RequestHandler, add_consistency, empty, key_of, written};
 
 /// `GET` and `HEAD`: hyper leaves the body of a `HEAD` reply out.
 pub(crate) async fn get(
@@ -69,15 +69,14 @@ pub(crate) async fn get(
         reply.headers_mut().insert(CONTENT_TYPE, kind);
         reply
     };
-    let headers = reply.headers_mut();
-    headers.insert(ETAG, etag(entry.version.0));
-    headers.insert(KV_CONSISTENCY, HeaderValue::from_static(consistency.name()));
+    reply.headers_mut().insert(ETAG, etag(entry.version.0));
+    add_consistency(&mut reply, consistency);
     if let Some(ms) = entry.expires_at_ms {
         let seconds = format!("{}.{:03}", ms / 1_000, ms % 1_000);
         if let Ok(value) =
             HeaderValue::from_str(seconds.trim_end_matches('0').trim_end_matches('.'))
         {
-            headers.insert(KV_EXPIRES_AT, value);
+            reply.headers_mut().insert(KV_EXPIRES_AT, value);
         }
     }
     Ok(reply)

@@ -49,12 +49,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{KV_DURABILITY, KV_VERSION, Object, StatsReply};
+use firn_api::http::{KV_CONSISTENCY, KV_DURABILITY, KV_VERSION, Object, StatsReply};
 use firn_api::text;
 use firn_engine::Durability;
 use firn_replica::tasks;
 use firn_service::error::{Error, Result};
-use firn_service::{Caller, Core, Service, durability_name};
+use firn_service::{Caller, Consistency, Core, Service, durability_name};
 use http::header::{CONTENT_TYPE, EXPECT};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, StatusCode, Version};
@@ -300,6 +300,14 @@ pub(crate) fn text_page(status: StatusCode, page: String) -> Reply {
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");
     reply.headers_mut().insert(CONTENT_TYPE, kind);
     reply
+}
+
+/// Adds the header that reports a read's consistency.
+pub(crate) fn add_consistency(reply: &mut Reply, consistency: Consistency) {
+    // A name that is given as a string would be parsed again for each reply.
+    const CONSISTENCY: HeaderName = HeaderName::from_static(KV_CONSISTENCY);
+    let value = HeaderValue::from_static(consistency.name());
+    reply.headers_mut().insert(CONSISTENCY, value);
 }
 
 /// Adds the headers that report a write's version and durability.

@@ -1,6 +1,6 @@
 //! Ranges over HTTP: a JSON page, or a stream of lines.
 
-use firn_api::http::{KV_CONSISTENCY, KV_CURSOR, NDJSON, PREFER_LAST_PAGE, PREFER_NO_WATCH_TOKEN};
+use firn_api::http::{KV_CURSOR, NDJSON, PREFER_LAST_PAGE, PREFER_NO_WATCH_TOKEN};
 use firn_service::error::{Error, Result};
 use firn_service::request::scan::RangeQuery;
 use http::header::{ACCEPT, CONTENT_TYPE, VARY};
@@ -10,7 +10,7 @@ use http::{HeaderValue, Method, StatusCode};
 use crate::http::body::{JsonSink, ReplyBody, push_summary};
 use crate::http::query::Params;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
-use crate::http::{Reply, RequestHandler, empty, json, json_bytes, kv, written};
+use crate::http::{Reply, RequestHandler, add_consistency, empty, json, json_bytes, kv, written};
 
 /// `POST`: takes a snapshot of a namespace.
 pub(crate) async fn create_snapshot(
@@ -120,8 +120,7 @@ pub(crate) async fn get(frontend: &RequestHandler, ns: &str, parts: &Parts) -> R
         out.push(b'}');
         json_bytes(StatusCode::OK, out)
     };
-    let value = HeaderValue::from_static(consistency.name());
-    reply.headers_mut().insert(KV_CONSISTENCY, value);
+    add_consistency(&mut reply, consistency);
     reply.headers_mut().append(VARY, HeaderValue::from(ACCEPT));
     Ok(reply)
 }

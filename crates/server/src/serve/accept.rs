@@ -267,16 +267,18 @@ async fn serve_connection(
                     .or_else(|| legacy_handler(legacy.as_ref(), request.uri()));
                 let session = Arc::clone(&session);
                 let beyond_limit = beyond_limit.clone();
+                let (parts, body) = request.into_parts();
                 async move {
                     if let Some(beyond_limit) = beyond_limit
-                        && let Some(refusal) = beyond_limit.refusal_of(request.uri().path())
+                        && let Some(refusal) = beyond_limit.refusal_of(parts.uri.path())
                     {
                         return Ok(refusal);
                     }
                     let connection = Arc::clone(&activity);
                     let reply = match dialect_handler {
-                        None => handler.handle(request, activity).await,
+                        None => handler.handle(&parts, body, activity).await,
                         Some(dialect_handler) => {
+                            let request = http::Request::from_parts(parts, body);
                             dialect_handler
                                 .handle(&handler, request, activity, &session)
                                 .await
@@ -381,7 +383,9 @@ async fn serve_http2(
                 let reply = Box::pin(legacy.handle(&handler, request, activity, &session));
                 reply.await.map(AnyBody::Http)
             } else {
-                handler.handle(request, activity).await.map(AnyBody::Http)
+                let (parts, body) = request.into_parts();
+                let reply = handler.handle(&parts, body, activity).await;
+                reply.map(AnyBody::Http)
             };
             if reply.extensions().get::<WatchClient>().is_some() {
                 connection.watch_started();
