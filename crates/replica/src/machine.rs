@@ -907,6 +907,7 @@ impl StateMachine {
             .saturating_add(log_segment)
             .min(max_bytes);
         applier.keep_free(log_segment.saturating_mul(2).min(max_bytes));
+        applier.set_full_below(needed);
         if !applier.is_disk_full() && (space.available < needed || log_is_out_of_space) {
             let detail = format!(
                 "{} bytes are free, less than the {needed} that the log and the next flush may need",

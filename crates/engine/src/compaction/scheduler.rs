@@ -463,12 +463,9 @@ fn poll_free_space(core: &Arc<Core>) {
 /// Checks whether there is enough free space for writes, and restores the ballast if so.
 fn try_restore_ballast(core: &Core) -> Result<bool> {
     let space = core.env.fs.space(&core.dir)?;
-    let owner = core.external.as_ref();
-    let owner = owner.map_or(0, |owner| owner.kept_free.load(Ordering::Relaxed));
     let needed = core
         .bytes_to_resume(space.total)
-        .saturating_add(core.settings.log_segment_bytes)
-        .saturating_add(owner);
+        .saturating_add(core.settings.log_segment_bytes);
     if space.available < needed {
         return Ok(false);
     }

@@ -142,6 +142,8 @@ impl Core {
     /// at that point. Otherwise a store of a few keys would refuse puts for ever, with 60 MiB free. A small disk may
     /// never have room for a whole memtable. There it counts with its present size, or with the ballast's share of the
     /// disk if that is more.
+    ///
+    /// The owner of an external log needs space too, and must not find the disk full again at once.
     pub(crate) fn bytes_to_resume(&self, disk_bytes: u64) -> u64 {
         let target = self.ballast_target(disk_bytes);
         let memtable_bytes = target
@@ -149,8 +151,12 @@ impl Core {
             .min(self.settings.memtable_bytes) as u64;
         let unflushed_bytes = self.memtables_bytes.load(Ordering::Relaxed) as u64;
         let small_disk_bytes = unflushed_bytes.max(disk_bytes / DISK_BYTES_PER_BALLAST_BYTE);
-        let flush_bytes = memtable_bytes.min(small_disk_bytes);
-        target.bytes.saturating_add(flush_bytes)
+        let mut free_bytes = memtable_bytes.min(small_disk_bytes);
+        if let Some(owner) = &self.external {
+            free_bytes = free_bytes.saturating_add(owner.kept_free.load(Ordering::Relaxed));
+            free_bytes = free_bytes.max(owner.full_below.load(Ordering::Relaxed));
+        }
+        target.bytes.saturating_add(free_bytes)
     }
 
     fn fit_ballast(&self, known_bytes: &mut Option<u64>) -> Result<()> {

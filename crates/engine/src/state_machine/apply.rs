@@ -617,6 +617,14 @@ impl Applier {
         }
     }
 
+    /// Sets the free bytes below which the log's owner calls [`note_disk_full`](Self::note_disk_full). The disk-full
+    /// state ends only once more than that is free.
+    pub fn set_full_below(&self, bytes: u64) {
+        if let Some(external) = &self.core.external {
+            external.full_below.store(bytes, Ordering::Relaxed);
+        }
+    }
+
     /// Free disk space needed to flush all memtables, in bytes; at least the size of one memtable.
     pub fn flush_bytes(&self) -> u64 {
         let core = &self.core;

@@ -189,6 +189,8 @@ pub struct External {
     has_failed: AtomicBool,
     /// Free disk space that the log's owner requires, in bytes; see [`keep_free`](crate::Applier::keep_free).
     pub kept_free: AtomicU64,
+    /// The free bytes below which the log's owner declares the disk full.
+    pub(crate) full_below: AtomicU64,
 }
 
 impl External {
@@ -243,6 +245,7 @@ impl External {
             deadlines: Mutex::default(),
             has_failed: AtomicBool::new(false),
             kept_free: AtomicU64::new(0),
+            full_below: AtomicU64::new(0),
         })
     }
 

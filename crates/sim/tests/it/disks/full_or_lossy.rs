@@ -1,18 +1,21 @@
 //! Full disks, lost log tails, and file systems without hard links.
 
 use std::io::ErrorKind;
+use std::path::Path;
 use std::time::Duration;
 
-use firn_io::fs::Fs;
 use firn_io::fs::fault::{Fault, OpKind, Rule};
+use firn_io::fs::{Fs, OpenMode};
 use firn_io::rng::Rng;
 use firn_replica::{Error, MemberChange, Replicator, Role};
-use firn_sim::cluster::{delete_range, member, put};
+use firn_sim::cluster::{Settings, delete_range, member, put};
 use firn_sim::recovery_checks;
 use firn_testkit::size::sized;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::scenarios::{booted, change, fill, finish, follower_of, load, promote, simulate};
+use crate::scenarios::{
+    booted, booted_with, change, fill, finish, follower_of, load, promote, simulate,
+};
 
 /// One disk at a time is full or almost full. The other nodes continue, and the affected node resumes once it has
 /// space.
@@ -71,6 +74,40 @@ fn s10_a_leader_with_a_full_disk_transfers_leadership() {
         cluster.converge().await.unwrap();
         let found = cluster.node(leader).db().get(b"key00399").unwrap();
         assert!(found.is_some(), "the node has caught up");
+    });
+}
+
+/// A node reserves space for a whole memtable, even if its store is so small that the engine would resume with less.
+#[test]
+fn s10_a_disk_that_has_recovered_is_not_declared_full_again() {
+    const MIB: u64 = 1 << 20;
+    simulate(async {
+        let settings = Settings {
+            memtable_bytes: 16 << 20,
+            ..Settings::default()
+        };
+        let (cluster, leader) = booted_with(310, 1, settings).await;
+        let db = cluster.node(leader).db();
+        let disk = &cluster.machines[&leader].disk;
+        // Another file makes the disk large enough for that reserve.
+        let other = disk.open(Path::new("/other"), OpenMode::Create).unwrap();
+        other.allocate(64 * MIB).unwrap();
+        disk.set_capacity(disk.used_bytes());
+        sleep(Duration::from_secs(1)).await;
+        assert!(db.stats().disk_full);
+
+        let mut has_recovered = false;
+        let used_bytes = disk.used_bytes();
+        for free_mib in 1..=64 {
+            disk.set_capacity(used_bytes + free_mib * MIB);
+            for _ in 0..100 {
+                sleep(Duration::from_millis(20)).await;
+                let is_full = db.stats().disk_full;
+                assert!(!(has_recovered && is_full), "with {free_mib} MiB free");
+                has_recovered = !is_full;
+            }
+        }
+        assert!(has_recovered);
     });
 }
 
