@@ -143,7 +143,9 @@ impl Core {
     /// never have room for a whole memtable. There it counts with its present size, or with the ballast's share of the
     /// disk if that is more.
     ///
-    /// The owner of an external log needs space too, and must not find the disk full again at once.
+    /// The owner of an external log needs space too, and declares the disk full below a limit of its own. Puts resume
+    /// only above that limit, or the state would flap. For example, a cluster node wants room for a whole memtable of
+    /// 64 MiB, although its empty store needs only 2 MiB for a flush.
     pub(crate) fn bytes_to_resume(&self, disk_bytes: u64) -> u64 {
         let target = self.ballast_target(disk_bytes);
         let memtable_bytes = target
