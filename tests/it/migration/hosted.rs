@@ -197,7 +197,9 @@ fn a_token_for_redis_is_read_again_for_each_connection() {
         fs::write(&file, "second\n").unwrap();
         false
     });
-    import(&address).says(0, "imported 1,500 entries");
+    import(&address)
+        .says(0, "retrying")
+        .says(0, "imported 1,500 entries");
 }
 
 #[test]

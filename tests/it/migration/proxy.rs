@@ -4,8 +4,11 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-/// A part of the request for a full page of keys.
+/// How a request for a page of keys starts.
+const SCAN_REQUEST: &str = "*4\r\n$4\r\nSCAN\r\n";
+/// How the request for a full page ends, if the source is near and if it is distant.
 const PAGE_REQUEST: &str = "COUNT\r\n$3\r\n500\r\n";
+const LARGE_PAGE_REQUEST: &str = "COUNT\r\n$4\r\n5000\r\n";
 
 /// Starts a proxy to `server`, and returns its address. `before` sees each piece of a request before the server does,
 /// and closes the connection by returning `false`.
@@ -45,15 +48,29 @@ pub(super) fn editing_proxy(
             let before = Arc::clone(&before);
             std::thread::spawn(move || {
                 let mut buffer = vec![0; 1 << 20];
-                while let Ok(len @ 1..) = near.read(&mut buffer)
-                    && before.lock().unwrap()(&String::from_utf8_lossy(&buffer[..len]))
-                    && far.write_all(&buffer[..len]).is_ok()
-                {}
+                while let Ok(len @ 1..) = near.read(&mut buffer) {
+                    let request = with_usual_page(&buffer[..len]);
+                    let stays_open = before.lock().unwrap()(&String::from_utf8_lossy(&request));
+                    if !stays_open || far.write_all(&request).is_err() {
+                        break;
+                    }
+                }
                 let _ = far.shutdown(Shutdown::Both);
             });
         }
     });
     address
+}
+
+/// On a busy machine the source seems distant, so `firn` asks for larger pages. A test's keys would then fit in one,
+/// and nothing could happen between two pages. The count of `SCAN` is only a hint, so the proxy may lower it.
+fn with_usual_page(request: &[u8]) -> Vec<u8> {
+    match request.strip_suffix(LARGE_PAGE_REQUEST.as_bytes()) {
+        Some(start) if start.starts_with(SCAN_REQUEST.as_bytes()) => {
+            [start, PAGE_REQUEST.as_bytes()].concat()
+        }
+        _ => request.to_vec(),
+    }
 }
 
 /// Starts a proxy that calls `act` before the second page of keys is requested. If that returns `false`, the

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use firn_testkit::address::free_address;
 use firn_testkit::certificates::{authority, issue};
@@ -15,6 +16,8 @@ use super::servers::{Client, Detail, Firn, Redis, assert_same};
 
 const HOSTED: &str = "--rename-command PSYNC no-psync --rename-command SYNC no-sync \
                       --rename-command REPLCONF no-replconf --rename-command CONFIG no-config";
+/// A source with this latency counts as distant, and is asked for larger pages.
+const DISTANT_LATENCY: Duration = Duration::from_millis(10);
 
 /// Writes the keys `{prefix}0`, `{prefix}1` and so on.
 pub(super) fn fill(client: &mut Client, prefix: &str, count: usize) {
@@ -29,9 +32,10 @@ pub(super) fn port_of(address: &str) -> &str {
 #[test]
 #[ignore = "needs redis-server: cargo xtask redis"]
 fn every_type_and_database_is_copied_without_replication() {
-    // The server closes a connection for which it holds more than a few large values.
+    // The server closes a connection for which it holds half of the large values. One round trip fits, even if a busy
+    // machine makes the server seem distant.
     let mut redis = Redis::new(&format!(
-        "{HOSTED} --rdbcompression no --client-output-buffer-limit normal 3mb 0 0"
+        "{HOSTED} --rdbcompression no --client-output-buffer-limit normal 6mb 0 0"
     ));
     let firn = Firn::start("");
     let mut source = redis.start();
@@ -45,7 +49,7 @@ fn every_type_and_database_is_copied_without_replication() {
     source.call(&[b"SET", b"", b"no name"]);
     source.call(&[b"SET", b"\xff\r\n", b"\0"]);
     let large = "x".repeat(300_000);
-    for n in 0..24 {
+    for n in 0..40 {
         source.run(&format!("SET large{n} {large}"));
     }
     source.run(&format!("RPUSH parts {}", [&large[..]; 5].join(" ")));
@@ -154,6 +158,13 @@ fn a_lost_connection_or_a_restart_loses_and_repeats_no_key() {
     let address = proxy_with_interruption(&server, || false);
     let output = import(format!("redis://{address}"));
     assert!(!output.stderr.contains("scanning again"), "{output:?}");
+
+    let distant = proxy(&server, |_| {
+        std::thread::sleep(DISTANT_LATENCY);
+        true
+    });
+    let address = proxy_with_interruption(&distant, || false);
+    import(format!("redis://{address}"));
 
     let address = proxy_with_interruption(&server, || false);
     import(format!("redis://blind:secret@{address}/1 --ns db1"))
