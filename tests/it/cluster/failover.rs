@@ -493,7 +493,9 @@ fn fill_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
         assert_ne!(
             cluster.leader(),
             full,
-            "a node with free disk space must lead"
+            "a node with free disk space must lead:\n{}\n{}",
+            cluster.nodes[full].readiness(),
+            cluster.nodes[full].log_text()
         );
         std::fs::remove_file(&ballast).unwrap();
         cluster.wait_until_all_ready();
