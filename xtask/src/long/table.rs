@@ -66,9 +66,6 @@ pub(super) const CHECKS: &[Check] = &[
     compute("crates", "xtask release crates").only_in_full(OWN_BUILD),
 
     servers("redis-suites", "xtask redis-suites FIRN").needs(&[Namespace, Programs("tclsh"), CONDA, REDIS_SUITES]),
-    servers("redis-suites-shards", "xtask redis-suites --shards FIRN")
-        .sizes("--short", "")
-        .needs(&[Namespace, Programs("tclsh"), REDIS_SUITES]),
     servers("kubernetes", "xtask kubernetes FIRN").needs(&[Root, PYTHON, CONDA]),
     servers("programs", "xtask programs FIRN").sizes("--short", "").needs(&[Namespace, PYTHON, NODE]),
     servers("programs-shards", "xtask programs --shards FIRN").sizes("--short", "").needs(&[Namespace, PYTHON, NODE]),
@@ -101,6 +98,10 @@ pub(super) const CHECKS: &[Check] = &[
     servers("compose", "xtask compose FIRN").needs(&[Root, Namespace, APT]),
 
     alone("console", "tests/console/run.sh FIRN").needs(&[Namespace, NODE, Programs("chromium")]),
+    // With moving ranges, the longest tests exceed the suites' time limit on a busy machine.
+    alone("redis-suites-shards", "xtask redis-suites --shards FIRN")
+        .sizes("--short", "")
+        .needs(&[Namespace, Programs("tclsh"), REDIS_SUITES]),
     alone("balance", "xtask workloads balance FIRN").sizes("256 30", ""),
     alone("busy-machine", "xtask busy-machine").sizes("--beside-build 1 --with-pauses 1", ""),
     alone("growth", "xtask workloads growth FIRN"),
