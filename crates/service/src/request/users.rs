@@ -70,7 +70,7 @@ impl Service {
     /// effect on this server. Returns whether the user existed.
     ///
     /// # Errors
-    /// Permission denied; an error of `change`; users come from a file; a write failure.
+    /// Permission denied; the login has ended; an error of `change`; users come from a file; a write failure.
     pub async fn change_user(
         &self,
         name: &str,
@@ -193,6 +193,17 @@ impl Service {
         )))
     }
 
+    /// Checks the caller against the stored users, which may have changed since the request began. Blocks.
+    ///
+    /// Other requests may finish after their caller's revocation. A change of users could undo that revocation: a
+    /// deleted administrator could create itself again, or delete the last user and so turn authentication off.
+    fn require_current_admin(&self) -> Result<()> {
+        self.store().refresh_access()?;
+        let renewed = self.store().access().renewed(self.caller())?;
+        let caller = renewed.as_ref().unwrap_or(self.caller());
+        caller.require_global(Right::Admin)
+    }
+
     /// Applies `change` to the user or role stored under `key`. `markers` returns the keys of a record's credential
     /// markers. Returns whether the record existed.
     async fn change_record<T: Serialize + DeserializeOwned>(
@@ -216,14 +227,17 @@ impl Service {
             })
             .await?;
         self.store().read_barrier(false, None).await?;
-        let core = Core::clone(self);
+        let service = self.clone();
         let owned_key = key.to_owned();
         let prepare = move || {
-            // The change is validated against all users and roles, and every change rewrites this entry.
-            let base = core.store().system_entry(USERS, CHANGED)?;
-            let (_, user_set, _) = core.store().stored_users()?;
-            let before = match core.store().system_namespace(USERS)? {
-                Some(users) => core.store().get_newest(&users, owned_key.as_bytes())?,
+            let store = service.store();
+            // The caller and the change are validated against all users and roles, and every change rewrites this
+            // entry.
+            let base = store.system_entry(USERS, CHANGED)?;
+            service.require_current_admin()?;
+            let (_, user_set, _) = store.stored_users()?;
+            let before = match store.system_namespace(USERS)? {
+                Some(users) => store.get_newest(&users, owned_key.as_bytes())?,
                 None => None,
             };
             let before = before.map(|entry| decode(&entry.value)).transpose();
@@ -233,7 +247,7 @@ impl Service {
             let old_markers = before.as_ref().map(&markers).unwrap_or_default();
             let after = change(before, user_set)?;
             let new_markers = after.as_ref().map(&markers).unwrap_or_default();
-            let stamp = core.store().random().to_le_bytes().to_vec();
+            let stamp = store.random().to_le_bytes().to_vec();
             let mut rows = vec![(owned_key.clone().into(), after.as_ref().map(encode))];
             let added = new_markers.difference(&old_markers);
             rows.extend(added.map(|key| (key.clone().into(), Some(stamp.clone()))));

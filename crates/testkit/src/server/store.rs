@@ -12,6 +12,7 @@ use firn_replica::Replicator;
 use firn_server::cluster::Cluster;
 use firn_server::config::Config;
 use firn_server::serve::{ConnectionThreads, ServeError, Server};
+use firn_service::access::{Grant, Right};
 use firn_service::{Caller, Core, Service};
 use futures_util::future::join_all;
 
@@ -233,7 +234,14 @@ impl Store {
 
     /// A node's service, with all permissions.
     pub fn service(&self, at: impl Position) -> Service {
-        self.core(at).serve(Caller::UNRESTRICTED)
+        let caller = match self.user {
+            Some(user) => {
+                let grants = Right::ALL.map(Grant::everywhere);
+                Caller::of(user, Arc::default(), grants.to_vec())
+            }
+            None => Caller::UNRESTRICTED,
+        };
+        self.core(at).serve(caller)
     }
 
     /// Waits until a node is a ready voter, or returns at once if it is a standalone server.

@@ -500,6 +500,29 @@ async fn a_revocation_that_a_shard_has_missed_still_ends_its_logins() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: cargo xtask test"]
+async fn a_deleted_administrator_changes_no_user_through_any_node() {
+    let mut store = Store::start(&[3, 1]).await;
+    store.require_login().await;
+    for at in store.all_nodes() {
+        store.create_user("eve", &["admin"]).await;
+        let eve = store.core(at).store().access().log_in_by_name("eve");
+        let running_request = store.core(at).serve(eve.unwrap());
+        retry("list the users", async || running_request.users().await).await;
+        let service = store.service((0, 0));
+        service.change_user("eve", |_| Ok(None)).await.unwrap();
+        let refused = running_request.change_user(ADMIN, |_| Ok(None)).await;
+        assert_error(refused.unwrap_err(), Code::Unauthenticated, "has ended");
+        for at in store.all_nodes() {
+            eventually("eve is gone", async || {
+                !store.core(at).store().access().has_user("eve")
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
 async fn a_restarted_shard_serves_and_authenticates_while_shard_0_is_down() {
     let mut store = Store::split_at_m([1, 1]).await;
     store.require_login().await;

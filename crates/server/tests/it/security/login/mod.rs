@@ -9,6 +9,7 @@ mod decisions;
 mod revocation;
 mod secrets;
 mod unauthenticated;
+mod user_changes;
 
 use firn_server::config::Config;
 use firn_server::credentials::ADMIN_SECRET;
