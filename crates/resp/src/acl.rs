@@ -313,19 +313,10 @@ pub(crate) fn setuser(s: &mut Session, args: Args<'_>) -> CommandResult {
 pub(crate) fn deluser(s: &mut Session, args: Args<'_>) -> CommandResult {
     let service = s.service().clone();
     let names = args.from(2).iter().map(text);
-    let mut names: Vec<&str> = names.collect::<Result<_, _>>()?;
-    // The caller's own user goes last, because a deleted user cannot delete others.
-    let own_name = service.caller().name();
-    if names.contains(&own_name) {
-        names.retain(|name| *name != own_name);
-        names.push(own_name);
-    }
-    let mut deleted = 0;
-    for name in names {
-        deleted += i64::from(wait(s, service.change_user(name, |_| Ok(None)))?);
-    }
+    let names: Vec<&str> = names.collect::<Result<_, _>>()?;
+    let deleted = wait(s, service.delete_users(&names))?;
     wait_for_revocations(s);
-    s.out.int(deleted);
+    s.out.int(deleted as i64);
     Ok(())
 }
 

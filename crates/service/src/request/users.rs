@@ -76,38 +76,29 @@ impl Service {
         name: &str,
         change: impl FnMut(Option<User>) -> Result<Option<User>> + Send + 'static,
     ) -> Result<bool> {
-        self.change_user_boxed(name, Box::new(change)).await
+        let existed = self.change_users(&[name], Box::new(change)).await?;
+        Ok(existed > 0)
     }
 
-    fn change_user_boxed<'a>(
+    /// Deletes all of the users or none. Returns how many existed.
+    ///
+    /// # Errors
+    /// As [`Service::change_user`] for each name, in the given order.
+    pub async fn delete_users(&self, names: &[&str]) -> Result<usize> {
+        self.change_users(names, Box::new(|_| Ok(None))).await
+    }
+
+    /// Applies `change` to each of the users. Returns how many existed.
+    fn change_users<'a>(
         &'a self,
-        name: &'a str,
+        names: &'a [&'a str],
         mut change: Change<User>,
-    ) -> BoxFuture<'a, Result<bool>> {
+    ) -> BoxFuture<'a, Result<usize>> {
         Box::pin(async move {
-            check_name(name)
-                .map_err(|reason| Error::invalid(format!("user {name:?}: {reason}")))?;
-            if name == ADMIN {
-                let detail = "the name admin is reserved for the file admin-secret in the data directory; choose \
-                              another name";
-                return Err(Error::invalid(detail));
+            for name in names {
+                self.require_changeable_user(name)?;
             }
-            if name == DEFAULT_USER
-                && self
-                    .store()
-                    .access()
-                    .configured()
-                    .default_password
-                    .is_some()
-            {
-                self.caller().require_global(Right::Admin)?;
-                let detail = "the user default is defined by password_file or FIRN_REQUIREPASS; change the password \
-                              there and restart, or create a user with another name";
-                return Err(Error::new(Code::Unsupported, detail));
-            }
-            let service = self.clone();
-            let owned_name = name.to_owned();
-            let change = move |before: Option<User>, mut user_set: UserSet| {
+            let change = move |name: &str, before: Option<User>, user_set: &mut UserSet| {
                 let previous = before
                     .as_ref()
                     .map_or_else(Vec::new, |user| user.roles.clone());
@@ -121,18 +112,33 @@ impl Service {
                             let detail = format!("there is no role {role:?}; create it first");
                             return Err(Error::invalid(detail));
                         }
-                        user_set.user.insert(owned_name.clone(), user.clone());
+                        user_set.user.insert(name.to_owned(), user.clone());
                     }
-                    None => drop(user_set.user.remove(&owned_name)),
+                    None => drop(user_set.user.remove(name)),
                 }
-                service.require_admin_in(&user_set)?;
                 Ok(after)
             };
-            let owned_name = name.to_owned();
-            let markers = move |user: &User| credential::keys_of(&owned_name, user);
-            self.change_record(&format!("{USER}{name}"), markers, change)
+            self.change_records(USER, names, credential::keys_of, change)
                 .await
         })
+    }
+
+    /// Rejects an invalid name, and the users that are not kept in the store.
+    fn require_changeable_user(&self, name: &str) -> Result<()> {
+        check_name(name).map_err(|reason| Error::invalid(format!("user {name:?}: {reason}")))?;
+        if name == ADMIN {
+            let detail = "the name admin is reserved for the file admin-secret in the data directory; choose \
+                          another name";
+            return Err(Error::invalid(detail));
+        }
+        let configured = self.store().access().configured();
+        if name == DEFAULT_USER && configured.default_password.is_some() {
+            self.caller().require_global(Right::Admin)?;
+            let detail = "the user default is defined by password_file or FIRN_REQUIREPASS; change the password \
+                          there and restart, or create a user with another name";
+            return Err(Error::new(Code::Unsupported, detail));
+        }
+        Ok(())
     }
 
     /// Creates, updates or deletes a role.
@@ -155,19 +161,18 @@ impl Service {
         Box::pin(async move {
             check_name(name)
                 .map_err(|reason| Error::invalid(format!("role {name:?}: {reason}")))?;
-            let service = self.clone();
-            let owned_name = name.to_owned();
-            let change = move |before, mut user_set: UserSet| {
+            let change = move |name: &str, before, user_set: &mut UserSet| {
                 let after = change(before)?;
                 match &after {
-                    Some(role) => drop(user_set.role.insert(owned_name.clone(), role.clone())),
-                    None => drop(user_set.role.remove(&owned_name)),
+                    Some(role) => drop(user_set.role.insert(name.to_owned(), role.clone())),
+                    None => drop(user_set.role.remove(name)),
                 }
-                service.require_admin_in(&user_set)?;
                 Ok(after)
             };
-            self.change_record(&format!("{ROLE}{name}"), |_| BTreeSet::new(), change)
-                .await
+            let existed = self
+                .change_records(ROLE, &[name], |_, _| BTreeSet::new(), change)
+                .await?;
+            Ok(existed > 0)
         })
     }
 
@@ -204,14 +209,16 @@ impl Service {
         caller.require_global(Right::Admin)
     }
 
-    /// Applies `change` to the user or role stored under `key`. `markers` returns the keys of a record's credential
-    /// markers. Returns whether the record existed.
-    async fn change_record<T: Serialize + DeserializeOwned>(
+    /// Applies `change` to each of the users or roles `names`, whose keys start with `prefix`, and writes the results
+    /// atomically. `change` also updates the set of users. `markers` returns the keys of a record's credential markers.
+    /// Returns how many of the records existed.
+    async fn change_records<T: Serialize + DeserializeOwned>(
         &self,
-        key: &str,
-        markers: impl Fn(&T) -> BTreeSet<String> + Send + 'static,
-        mut change: impl FnMut(Option<T>, UserSet) -> Result<Option<T>> + Send + 'static,
-    ) -> Result<bool> {
+        prefix: &'static str,
+        names: &[&str],
+        markers: impl Fn(&str, &T) -> BTreeSet<String> + Send + 'static,
+        mut change: impl FnMut(&str, Option<T>, &mut UserSet) -> Result<Option<T>> + Send + 'static,
+    ) -> Result<usize> {
         self.caller().require_global(Right::Admin)?;
         if self.store().access().is_from_file() {
             let detail = "users are loaded from users_file; edit that file, then send SIGHUP";
@@ -227,32 +234,36 @@ impl Service {
             })
             .await?;
         self.store().read_barrier(false, None).await?;
+        let mut seen = BTreeSet::new();
+        let distinct = names.iter().filter(|name| seen.insert(**name));
+        let names: Vec<String> = distinct.map(ToString::to_string).collect();
+        let audited_names = names.clone();
         let service = self.clone();
-        let owned_key = key.to_owned();
         let prepare = move || {
             let store = service.store();
             // The caller and the change are validated against all users and roles, and every change rewrites this
             // entry.
             let base = store.system_entry(USERS, CHANGED)?;
             service.require_current_admin()?;
-            let (_, user_set, _) = store.stored_users()?;
-            let before = match store.system_namespace(USERS)? {
-                Some(users) => store.get_newest(&users, owned_key.as_bytes())?,
-                None => None,
-            };
-            let before = before.map(|entry| decode(&entry.value)).transpose();
-            let before = before
-                .map_err(|error| Error::new(Code::Corruption, format!("{owned_key}: {error}")))?;
-            let existed = before.is_some();
-            let old_markers = before.as_ref().map(&markers).unwrap_or_default();
-            let after = change(before, user_set)?;
-            let new_markers = after.as_ref().map(&markers).unwrap_or_default();
+            let (_, mut user_set, _) = store.stored_users()?;
             let stamp = store.random().to_le_bytes().to_vec();
-            let mut rows = vec![(owned_key.clone().into(), after.as_ref().map(encode))];
-            let added = new_markers.difference(&old_markers);
-            rows.extend(added.map(|key| (key.clone().into(), Some(stamp.clone()))));
-            let removed = old_markers.difference(&new_markers);
-            rows.extend(removed.map(|key| (key.clone().into(), None)));
+            let mut rows = Vec::new();
+            let mut existed = 0;
+            for name in &names {
+                let key = format!("{prefix}{name}");
+                let before = service.stored_record(&key)?;
+                existed += usize::from(before.is_some());
+                let markers_of = |record: &T| markers(name, record);
+                let old_markers = before.as_ref().map(markers_of).unwrap_or_default();
+                let after = change(name, before, &mut user_set)?;
+                service.require_admin_in(&user_set)?;
+                let new_markers = after.as_ref().map(markers_of).unwrap_or_default();
+                rows.push((key.into(), after.as_ref().map(encode)));
+                let added = new_markers.difference(&old_markers);
+                rows.extend(added.map(|key| (key.clone().into(), Some(stamp.clone()))));
+                let removed = old_markers.difference(&new_markers);
+                rows.extend(removed.map(|key| (key.clone().into(), None)));
+            }
             rows.push((CHANGED.to_vec(), Some(stamp)));
             Ok(UserEdits {
                 base,
@@ -262,7 +273,6 @@ impl Service {
         };
         // A separate task audits and applies the change, even if the client cancels its request.
         let service = self.clone();
-        let key = key.to_owned();
         let apply = tasks::spawn(async move {
             let existed = if service.store().is_sharded() {
                 service
@@ -273,7 +283,9 @@ impl Service {
             } else {
                 service.change_users_here(prepare).await?
             };
-            tracing::warn!(target: "audit", by = service.caller().name(), "changed {key}");
+            for name in audited_names {
+                tracing::warn!(target: "audit", by = service.caller().name(), "changed {prefix}{name}");
+            }
             let published = service.shards().catalog.publish().await;
             let core = Core::clone(&service);
             let refreshed = service
@@ -286,11 +298,21 @@ impl Service {
         apply.await.map_err(|_| unacknowledged(None))?
     }
 
+    /// Reads the user or role that is stored under `key`. Blocks.
+    fn stored_record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
+        let Some(users) = self.store().system_namespace(USERS)? else {
+            return Ok(None);
+        };
+        let entry = self.store().get_newest(&users, key.as_bytes())?;
+        let record = entry.map(|entry| decode(&entry.value)).transpose();
+        record.map_err(|error| Error::new(Code::Corruption, format!("{key}: {error}")))
+    }
+
     /// Writes a change in this server's own store. `prepare` runs again after a concurrent change.
     async fn change_users_here(
         &self,
         mut prepare: impl FnMut() -> Result<UserEdits> + Send + 'static,
-    ) -> Result<bool> {
+    ) -> Result<usize> {
         let users = self.store().ensure_system_namespace(USERS).await?;
         let core = Core::clone(self);
         let body = move |batch: &mut Batch| {

@@ -214,11 +214,11 @@ impl Catalog {
     }
 
     /// Changes users or roles in shard 0. `prepare` reads this node's copy, and runs again after a concurrent change.
-    /// Returns whether the record existed. The caller publishes the change.
+    /// Returns how many of the records existed. The caller publishes the change.
     pub async fn change_users_in_catalog(
         &self,
         mut prepare: impl FnMut() -> Result<UserEdits> + Send + 'static,
-    ) -> Result<bool> {
+    ) -> Result<usize> {
         self.members.require_membership()?;
         let _guard = self.user_changes.lock().await;
         let deadline = self.store.clock().monotonic() + self.members.request_timeout();

@@ -31,15 +31,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The value of `Access::loaded` on a node of a removed shard.
 const RETIRED: u64 = u64::MAX - 1;
 
-/// A prepared change of one user or role.
+/// A prepared change of users or roles.
 #[derive(Debug)]
 pub struct UserEdits {
     /// The entry `changed` as it was before the users were read.
     pub base: Option<Entry>,
     /// The entries to write, and without a value those to delete.
     pub rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    /// Whether the record existed.
-    pub existed: bool,
+    /// How many of the records existed.
+    pub existed: usize,
 }
 
 /// Whether users and roles were reloaded.

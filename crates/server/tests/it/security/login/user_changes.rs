@@ -81,12 +81,35 @@ async fn an_unrelated_change_does_not_stop_an_administrator() {
     server.stop().await;
 }
 
+fn user_names(server: &Running) -> Vec<String> {
+    let (_, user_set, _) = server.service.store().stored_users().unwrap();
+    user_set.user.into_keys().collect()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn one_command_deletes_its_own_user_and_others() {
     let (server, mut ada) = start_with_two_admins().await;
     assert_eq!(ada.line("ACL SETUSER bob on >bob").await, ok());
-    assert_eq!(ada.line("ACL DELUSER ada bob ada").await, Reply::Int(2));
-    let directory = server.service.store().access().directory();
-    assert_eq!(Vec::from_iter(directory.user_set.user.keys()), ["eve"]);
+    let deleted = ada.line("ACL DELUSER ada bob ada nobody").await;
+    assert_eq!(deleted, Reply::Int(2));
+    assert_eq!(user_names(&server), ["eve"]);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_command_deletes_none_of_its_users() {
+    let (server, mut ada) = start_with_two_admins().await;
+    assert_eq!(ada.line("ACL SETUSER bob on >bob").await, ok());
+    for (names, cause) in [
+        ("eve ada", "no user who can manage users"),
+        ("eve ada bob", "no user who can manage users"),
+        ("bob admin", "is reserved"),
+    ] {
+        let refused = ada.line(&format!("ACL DELUSER {names}")).await;
+        assert!(refused.error().contains(cause), "{names}: {refused:?}");
+        assert_eq!(user_names(&server), ["ada", "bob", "eve"], "{names}");
+    }
+    assert_eq!(ada.line("ACL DELUSER bob eve ada").await, Reply::Int(3));
+    assert!(!server.service.store().access().is_on());
     server.stop().await;
 }
