@@ -256,6 +256,8 @@ impl Service {
                 let markers_of = |record: &T| markers(name, record);
                 let old_markers = before.as_ref().map(markers_of).unwrap_or_default();
                 let after = change(name, before, &mut user_set)?;
+                // Check each step, not only the result. Otherwise a list that starts with the last administrator could
+                // delete all users, and so turn authentication off.
                 service.require_admin_in(&user_set)?;
                 let new_markers = after.as_ref().map(markers_of).unwrap_or_default();
                 rows.push((key.into(), after.as_ref().map(encode)));

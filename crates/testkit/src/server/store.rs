@@ -232,7 +232,8 @@ impl Store {
         &self.running(at).core
     }
 
-    /// A node's service, with all permissions.
+    /// A node's service, with all permissions. After [`Store::require_login`] its caller has a name, because an
+    /// anonymous caller may then not change users.
     pub fn service(&self, at: impl Position) -> Service {
         let caller = match self.user {
             Some(user) => {
