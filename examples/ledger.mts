@@ -1,4 +1,4 @@
-// A ledger that stays exact while nodes fail. Compile it with tsc, and run `node ledger.mjs HOST:PORT[,...] ROUNDS`.
+// A ledger that stays exact while nodes fail. Run `node ledger.mts HOST:PORT[,...] ROUNDS`.
 // Each round makes concurrent transfers, reads all accounts in pages meanwhile, and then updates a cache from a watch.
 
 import assert from 'node:assert/strict';

@@ -1,4 +1,4 @@
-// An order book with a secondary index by tuples. Compile it with tsc, and run `node order_book.mjs HOST:PORT[,...]`.
+// An order book with a secondary index by tuples. Run `node order_book.mts HOST:PORT[,...]`.
 //
 //     ['order', id]                     the order, as a document
 //     ['book', symbol, side, rank, id]  empty: the index, with the best price first, and then the oldest order
@@ -7,8 +7,6 @@
 // index are always written together.
 
 import assert from 'node:assert/strict';
-import { realpathSync } from 'node:fs';
-import { fileURLToPath } from 'node:url';
 import { Batch, Client, Json, type Tuple } from 'firn-client';
 
 export type Side = 'buy' | 'sell';
@@ -60,5 +58,4 @@ async function main(addresses: string | undefined): Promise<void> {
   }
 }
 
-const [, program, addresses] = process.argv;
-if (program && realpathSync(program) === fileURLToPath(import.meta.url)) await main(addresses);
+if (import.meta.main) await main(process.argv[2]);

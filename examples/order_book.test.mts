@@ -1,10 +1,10 @@
-// Compile it with `tsc --target es2022 --module nodenext`, and run `node --test order_book.test.mjs`.
+// Run `node --test order_book.test.mts`.
 // All tests share a private server, and each has an empty namespace.
 
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import { TestServer } from 'firn-client/testing';
-import { best, cancel, place } from './order_book.mjs';
+import { best, cancel, place } from './order_book.mts';
 
 const server = await TestServer.start();
 after(() => server.close());

@@ -1,4 +1,4 @@
-// A service registry with an elected leader. Compile it with tsc, and run `node registry.mjs ADDRESSES SERVICE NAME`
+// A service registry with an elected leader. Run `node registry.mts ADDRESSES SERVICE NAME`
 // several times with different names. Each instance is a member while it holds the lock of its name. The one that also
 // holds the election's lock publishes the roster, which all of them print.
 

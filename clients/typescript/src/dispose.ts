@@ -1,6 +1,6 @@
 /**
- * Declares the symbols of `using` and `await using`, which Node.js has from 20.4 on. So the types of this package also
- * compile in a project without the library `esnext.disposable`.
+ * Declares the symbols of `using` and `await using`, so that the types of this package also compile in a project
+ * without the library `esnext.disposable`.
  */
 
 declare global {

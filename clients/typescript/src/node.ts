@@ -12,8 +12,7 @@ import type { Failure, Listener, Message, Transfer, Wire } from './wire.js';
 const LONGEST_IDLE_MS = 30_000;
 const OWN_POOL = 'firn';
 const PIECE_BYTES = 64 * 1024;
-const DISPATCHER = Symbol.for('undici.globalDispatcher.1');
-const NEWER_DISPATCHER = Symbol.for('undici.globalDispatcher.2');
+const DISPATCHER = Symbol.for('undici.globalDispatcher.2');
 
 interface Stream<Events> {
   on<Name extends keyof Events>(name: Name, listener: (value: Events[Name]) => void): void;
@@ -63,7 +62,6 @@ type Load = <Name extends keyof Modules>(name: Name) => Modules[Name];
 
 interface Runtime {
   [DISPATCHER]?: Record<symbol, { connect?: unknown } | undefined>;
-  [NEWER_DISPATCHER]?: Runtime[typeof DISPATCHER];
   process?: { getBuiltinModule?: Load };
   navigator?: { userAgent?: string };
 }
@@ -71,15 +69,15 @@ interface Runtime {
 /** Clients have no `close`, so they share their idle connections. Those do not keep the process running. */
 const wires = new Map<string, Wire>();
 
-/** Returns nothing before Node.js 20.16, and in other runtimes that lack the module. */
+/** Returns nothing in runtimes that lack the module. */
 export function builtinModule<Name extends keyof Modules>(name: Name): Modules[Name] | undefined {
   return (globalThis as Runtime).process?.getBuiltinModule?.(name);
 }
 
-/** Returns nothing before Node.js 20.16, and in runtimes that only imitate the module. */
+/** Returns nothing in other runtimes than Node.js, which at most imitate the module. */
 export function nodeWire(base: string): Wire | undefined {
   const { process, navigator } = globalThis as Runtime;
-  const isNode = navigator?.userAgent?.startsWith('Node.js') ?? true;
+  const isNode = navigator?.userAgent?.startsWith('Node.js');
   if (isNode && process?.getBuiltinModule && !wires.has(base)) {
     wires.set(base, new NodeWire(base, process.getBuiltinModule));
   }
@@ -96,8 +94,7 @@ export function hasOwnFetch(): boolean {
 
 /** Whether the program or its environment has given `fetch` a proxy, certificates or a mock, which must then apply. */
 export function hasOwnDispatcher(): boolean {
-  const runtime = globalThis as Runtime;
-  const dispatcher = runtime[NEWER_DISPATCHER] ?? runtime[DISPATCHER];
+  const dispatcher = (globalThis as Runtime)[DISPATCHER];
   if (!dispatcher) return false;
   if (dispatcher.constructor.name !== 'Agent') return true;
   // Any use of `fetch` installs an `Agent`, but one without these options.

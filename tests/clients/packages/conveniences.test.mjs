@@ -1,13 +1,12 @@
 // Tests of `increment`, of `await using`, and of the advice in errors. The setup is that of client.test.mjs.
 
 import assert from 'node:assert/strict';
+import { spawnSync } from 'node:child_process';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
-import { createRequire } from 'node:module';
 import { join, resolve } from 'node:path';
 import { beforeEach, test } from 'node:test';
 import { importInstalled, scriptProxy, times } from './support.mjs';
 
-const typescript = createRequire(`${process.cwd()}/`)('typescript');
 const { Batch, Client } = await importInstalled();
 const { SERVER, PROXY } = process.env;
 const db = new Client(SERVER);
@@ -17,13 +16,11 @@ const ttlMs = 600_000;
 function compile(context, source, options) {
   const directory = mkdtempSync(resolve('compiled-'));
   context.after(() => rmSync(directory, { recursive: true }));
-  const file = join(directory, 'program.mts');
-  writeFileSync(file, source);
-  const settings = { strict: true, module: 'nodenext', target: 'es2022', ...options };
-  const program = typescript.createProgram([file], typescript.convertCompilerOptionsFromJson(settings).options);
-  const problems = typescript.getPreEmitDiagnostics(program);
-  assert.deepEqual(problems.map(({ messageText }) => typescript.flattenDiagnosticMessageText(messageText, '\n')), []);
-  program.emit();
+  writeFileSync(join(directory, 'program.mts'), source);
+  const compilerOptions = { strict: true, module: 'nodenext', target: 'esnext', ...options };
+  writeFileSync(join(directory, 'tsconfig.json'), JSON.stringify({ compilerOptions }));
+  const { status, stdout, stderr } = spawnSync('node_modules/.bin/tsc', ['--project', directory], { encoding: 'utf8' });
+  assert.deepEqual({ status, stdout, stderr }, { status: 0, stdout: '', stderr: '' });
   return join(directory, 'program.mjs');
 }
 
@@ -96,7 +93,7 @@ test('await using ends locks, watches, mirrors, bulk writers and test servers', 
       return { server, lock, watch, mirror };
     }
   `;
-  const { use } = await import(compile(context, source, { lib: ['es2023'], types: ['node'], skipLibCheck: true }));
+  const { use } = await import(compile(context, source, { lib: ['es2026'], types: ['node'], skipLibCheck: true }));
   const { server, lock, watch, mirror } = await use(db);
   assert.deepEqual((await db.readRange()).entries.map((entry) => entry.keyTuple()), [['user', 1]]);
   assert.deepEqual([lock.isHeld, (await watch.next()).done, mirror.isCurrent], [false, true, false]);

@@ -11,8 +11,6 @@ const TWO_ADDRESSES = 'first:1,second:1';
 /** The first pause of a call is no longer than this. */
 const FIRST_PAUSE_MS = 10;
 const UNGROUPED_PERIOD_MS = 10_000;
-/** Before Node.js 20.16, the client uses `fetch`, which does not tell whether it has connected. */
-const WITH_NODE_HTTP = { skip: !process.getBuiltinModule };
 
 const problem = (code, members) => ({ error: { code, detail: 'scripted', ...members } });
 const keysOf = (request) => request.ops.map((op) => op.key).join('');
@@ -118,7 +116,7 @@ test('the stack of an error in a group shows the caller', async (context) => {
   assert.match(call.error.stack, /placeOrder/);
 });
 
-test('a group that cannot connect until a deadline has written nothing', WITH_NODE_HTTP, async (context) => {
+test('a group that cannot connect until a deadline has written nothing', async (context) => {
   const sockets = [];
   // The connections are never established.
   context.mock.method(Socket.prototype, 'connect', function () {

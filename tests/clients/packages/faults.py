@@ -77,7 +77,7 @@ LOCKERS = {
     "python": [sys.executable, "-c", PYTHON_WORKERS],
     "node": ["node", "--input-type=module", "-e", NODE_WORKERS],
 }
-REGISTRIES = {"python": [sys.executable, "registry.py"], "node": ["node", "registry.mjs"]}
+REGISTRIES = {"python": [sys.executable, "registry.py"], "node": ["node", "registry.mts"]}
 
 cleanup = ExitStack()
 control = httpx.Client(trust_env=False, timeout=2)

@@ -77,8 +77,7 @@ test('calls share a bounded pool, and short-lived clients leave no connections',
   const client = new Client(address, { connections: 3 });
   await Promise.all(times(200, () => client.count()));
   for (let count = 0; count < 20; count++) await new Client(address).count();
-  // Before Node.js 20.16, `fetch` chooses the connections.
-  assert.ok(sockets.size <= (process.getBuiltinModule ? 3 : 6), `${sockets.size} connections`);
+  assert.ok(sockets.size <= 3, `${sockets.size} connections`);
 });
 
 /** Starts a server, and leaves a client with `POOL_SIZE` idle connections to it, which are returned as `pooled`. */
@@ -96,10 +95,7 @@ async function fillPool(context, answer) {
   return { client, pooled };
 }
 
-// Before Node.js 20.16, `fetch` chooses the connections.
-const WITH_OWN_POOL = { skip: !process.getBuiltinModule };
-
-test('one stale connection condemns the idle ones', WITH_OWN_POOL, async (context) => {
+test('one stale connection condemns the idle ones', async (context) => {
   let usedStale = 0;
   const { client, pooled } = await fillPool(context, (request, response) => {
     if (!pooled.has(request.socket)) return response.end('{"count":1}');
@@ -110,7 +106,7 @@ test('one stale connection condemns the idle ones', WITH_OWN_POOL, async (contex
   assert.equal(usedStale, 1);
 });
 
-test('a write that finds no route has not been applied', WITH_OWN_POOL, async (context) => {
+test('a write that finds no route has not been applied', async (context) => {
   // Without a route, the socket has failed by the time that the request gets it.
   context.mock.method(Socket.prototype, 'connect', function () {
     const error = Object.assign(new Error('no route'), { code: 'ENETUNREACH', syscall: 'connect' });
@@ -121,7 +117,7 @@ test('a write that finds no route has not been applied', WITH_OWN_POOL, async (c
   await assert.rejects(new Client(DEAD, { timeoutMs: 500 }).put('a', '1'), { code: 'unreachable' });
 });
 
-test('a cancelled call leaves the idle connections open', WITH_OWN_POOL, async (context) => {
+test('a cancelled call leaves the idle connections open', async (context) => {
   const controller = new AbortController();
   const { client, pooled } = await fillPool(context, (request, response) => {
     if (request.url.includes('cancel')) return controller.abort();
@@ -209,12 +205,11 @@ test('a queue that moves uses up only a chosen timeout', async (context) => {
 });
 
 test('a global dispatcher with its own way to connect is used', async (context) => {
-  const names = [2, 1].map((version) => Symbol.for(`undici.globalDispatcher.${version}`));
-  const name = names.find((symbol) => globalThis[symbol]);
+  const name = Symbol.for('undici.globalDispatcher.2');
   const original = globalThis[name];
   const { mock } = context.mock.method(original, 'dispatch');
   await db.count();
-  assert.equal(mock.callCount() === 0, 'getBuiltinModule' in process);
+  assert.equal(mock.callCount(), 0);
   const client = new Client(DEAD);
   const { hostname, port } = new URL(`http://${SERVER}`);
   function connect(_, done) {
@@ -400,8 +395,7 @@ test('a function that cannot work is an error', async () => {
   await assert.rejects((await db.transact((tx) => tx)).get('a'), TypeError);
 });
 
-// Before Node.js 20.16, the client uses `fetch`.
-test('a redirected request gets its own connection', { skip: !process.getBuiltinModule }, async (context) => {
+test('a redirected request gets its own connection', async (context) => {
   const own = await serve(context, (_, response) => response.end('{"count":1}'));
   const other = await serve(context, (_, response) => response.end('{"count":2}'));
   const client = new Client(own);

@@ -6,26 +6,23 @@ import { readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { text } from 'node:stream/consumers';
 import { beforeEach, test } from 'node:test';
+import { registerProvider } from './provider.mjs';
 import { importInstalled, ScriptedStore, scriptProxy, startProgram, times, track, until } from './support.mjs';
 
 const require = createRequire(`${process.cwd()}/`);
 const { SpanKind, SpanStatusCode, trace } = require('@opentelemetry/api');
 const { HttpInstrumentation } = require('@opentelemetry/instrumentation-http');
-const { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } = require('@opentelemetry/sdk-trace-node');
 
 const { Batch, Client } = await importInstalled();
 const { version } = JSON.parse(readFileSync('node_modules/firn-client/package.json'));
 const { SERVER, PROXY, DEAD } = process.env;
 const SECRET = 'secret';
 const ttlMs = 600_000;
-/** Before Node.js 20.16, the client cannot load the modules for its logs, and uses `fetch`. */
-const WITH_MODULES = { skip: !process.getBuiltinModule };
 
 // The client is older than the provider.
 const db = new Client(SERVER);
 await db.count();
-const exporter = new InMemorySpanExporter();
-new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register();
+const exporter = registerProvider();
 new HttpInstrumentation().enable();
 // The instrumentation wraps a module when that is first required.
 require('node:http');
@@ -136,7 +133,7 @@ test('the span of a range ends with its loop, whose body is not its child', asyn
   assert.deepEqual([get.name, range.name, isChild(get, range)], ['get default', 'range default', false]);
 });
 
-test('waiting for a lock and renewing it add no spans, also of HTTP', WITH_MODULES, async (context) => {
+test('waiting for a lock and renewing it add no spans, also of HTTP', async (context) => {
   const fetched = (key) => fetch(`http://${SERVER}/v1/keys/${key}`);
   const held = await db.lock('lock', { ttlMs });
   await scriptProxy();
@@ -159,7 +156,7 @@ test('waiting for a lock and renewing it add no spans, also of HTTP', WITH_MODUL
   assert.deepEqual(spans.map(({ name }) => name), ['POST', 'POST', 'lock default']);
 });
 
-test('a failover is published, and the span names the node that answered', WITH_MODULES, async (context) => {
+test('a failover is published, and the span names the node that answered', async (context) => {
   const retries = collect(context, 'firn:retry');
   const failovers = collect(context, 'firn:failover');
   await new Client([DEAD, SERVER]).put(SECRET, SECRET);
@@ -170,7 +167,7 @@ test('a failover is published, and the span names the node that answered', WITH_
   assert.deepEqual(ownSpans().map(({ attributes }) => attributes['server.port']), [portOf(SERVER)]);
 });
 
-test('NODE_DEBUG=firn logs retries and failovers, and otherwise nothing is printed', WITH_MODULES, async (context) => {
+test('NODE_DEBUG=firn logs retries and failovers, and otherwise nothing is printed', async (context) => {
   const source = `
     import { Client } from 'firn-client';
     await new Client('${DEAD},${SERVER}').put('${SECRET}', '${SECRET}');

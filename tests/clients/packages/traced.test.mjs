@@ -5,13 +5,12 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { createRequire } from 'node:module';
 import { beforeEach, test } from 'node:test';
+import { registerProvider } from './provider.mjs';
 
 const require = createRequire(`${process.cwd()}/`);
 const { HttpInstrumentation } = require('@opentelemetry/instrumentation-http');
-const { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } = require('@opentelemetry/sdk-trace-node');
 
-const spans = new InMemorySpanExporter();
-new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(spans)] }).register();
+const spans = registerProvider();
 new HttpInstrumentation({ disableIncomingRequestInstrumentation: true }).enable();
 // The instrumentation wraps a module when that is first required.
 const { createServer } = require('node:http');
@@ -46,8 +45,7 @@ test('calls and watches keep their credentials over TLS', async (context) => {
   assert.equal(await client.put('a', '1'), (await watch.next()).value.version);
 });
 
-// Before Node.js 20.16, the client uses `fetch`, which has another instrumentation.
-test('a span names the server, which gets the trace', { skip: !process.getBuiltinModule }, async (context) => {
+test('a span names the server, which gets the trace', async (context) => {
   let traceparent;
   const server = createServer((request, response) => {
     if (request.url !== '/livez') traceparent = request.headers.traceparent;

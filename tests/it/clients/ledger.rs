@@ -161,7 +161,7 @@ fn the_ledgers_stay_exact() {
     let ledgers = &mut [
         Ledger::in_thread(addresses.clone()),
         Ledger::in_process("python", projects.python(), "ledger.py", &addresses),
-        Ledger::in_process("typescript", projects.node(), "ledger.mjs", &addresses),
+        Ledger::in_process("typescript", projects.node(), "ledger.mts", &addresses),
     ];
     require_progress(ledgers, "at the start");
     disturb(&mut first, ledgers);

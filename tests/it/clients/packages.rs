@@ -262,7 +262,7 @@ fn python_order_book() {
 #[test]
 #[ignore = "needs Python and npm: cargo xtask test"]
 fn typescript_order_book() {
-    run_with_binary(Projects::install().node().arg("order_book.test.mjs"));
+    run_with_binary(Projects::install().node().arg("order_book.test.mts"));
 }
 
 #[test]
