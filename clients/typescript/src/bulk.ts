@@ -45,17 +45,11 @@ export class BulkWriteFailed extends FirnError {
   }
 }
 
-/** Something that happens once. */
-class Milestone {
-  reach!: () => void;
-  readonly reached = new Promise<void>((resolve) => (this.reach = resolve));
-}
-
 /** A part that takes no further writes. */
 interface Job {
   part: Part;
-  start: Milestone;
-  end: Milestone;
+  start: PromiseWithResolvers<void>;
+  end: PromiseWithResolvers<void>;
 }
 
 /** Sends unconditional puts and deletes in batches, in order for each key. They are not atomic. */
@@ -107,8 +101,8 @@ export class BulkWriter {
   /** Resolves when all earlier writes have been applied or reported. */
   async flush(): Promise<void> {
     this.seal();
-    await this.lastJob?.start.reached;
-    await Promise.all([...this.inFlight].map((job) => job.end.reached));
+    await this.lastJob?.start.promise;
+    await Promise.all([...this.inFlight].map((job) => job.end.promise));
     this.throwFailures();
   }
 
@@ -141,7 +135,7 @@ export class BulkWriter {
       return this.waitForRoom();
     }
     // Another producer may have filled the writer.
-    return this.waiting.isEmpty ? undefined : this.lastJob?.start.reached;
+    return this.waiting.isEmpty ? undefined : this.lastJob?.start.promise;
   }
 
   private seal(): void {
@@ -151,13 +145,13 @@ export class BulkWriter {
   }
 
   private submit(part: Part): void {
-    this.lastJob = { part, start: new Milestone(), end: new Milestone() };
+    this.lastJob = { part, start: Promise.withResolvers(), end: Promise.withResolvers() };
     this.waiting.push(this.lastJob);
     this.startJobs();
   }
 
   private async waitForRoom(): Promise<void> {
-    await this.lastJob?.start.reached;
+    await this.lastJob?.start.promise;
     // A producer that does no I/O of its own would keep the event loop from sending the request.
     await new Promise<void>(atEndOfTurn);
   }
@@ -166,7 +160,7 @@ export class BulkWriter {
     for (let job = this.waiting.peek(); job && this.mayStart(job); job = this.waiting.peek()) {
       this.waiting.shift();
       this.inFlight.add(job);
-      job.start.reach();
+      job.start.resolve();
       void this.run(job);
     }
   }
@@ -184,7 +178,7 @@ export class BulkWriter {
   private async run(job: Job): Promise<void> {
     for (const failure of await job.part.send(this.transport, this.path)) this.report(failure);
     this.inFlight.delete(job);
-    job.end.reach();
+    job.end.resolve();
     this.startJobs();
   }
 

@@ -1,6 +1,5 @@
 /** Shows a key in the message of an error. */
 
-import { toHex } from './bytes.js';
 import { Float, isTuple, type TupleElement, unpack, Uuid } from './tuple.js';
 
 const SHOWN_KEY_BYTES = 200;
@@ -19,7 +18,7 @@ export function showKey(key: Uint8Array): string {
 
 function showElement(element: TupleElement): string {
   if (isTuple(element)) return `[${element.map(showElement).join(', ')}]`;
-  if (element instanceof Uint8Array) return `<bytes ${toHex(element)}>`;
+  if (element instanceof Uint8Array) return `<bytes ${element.toHex()}>`;
   if (element instanceof Float) return `Float(${element.value})`;
   if (element instanceof Uuid) return `Uuid(${element.text})`;
   return typeof element === 'string' ? JSON.stringify(element) : String(element);

@@ -7,7 +7,6 @@
  */
 
 import type { BatchReply } from './batch.js';
-import { isWellFormed } from './bytes.js';
 import type { Request, Work } from './call.js';
 import { ConditionFailed, FirnError, hasCode, OutcomeUnknown } from './errors.js';
 import { Exchange } from './exchange.js';
@@ -139,7 +138,7 @@ function isGroupable(op: Op): boolean {
   const value = valueTextOf(op);
   if (key.length > LONGEST_KEY_IN_PATH || value.length > LONGEST_GROUPED_VALUE) return false;
   const version = op.if_version ?? 0;
-  return Number.isSafeInteger(version) && version >= 0 && isWellFormed(key) && isWellFormed(value);
+  return Number.isSafeInteger(version) && version >= 0 && key.isWellFormed() && value.isWellFormed();
 }
 
 async function sendLargePut(transport: Transport, request: Request, key: KeyLike, ownKey?: string): Promise<number> {

@@ -1,6 +1,6 @@
 /** Operations in the JSON that batches and groups share, and the options from which they are built. */
 
-import { checkNames, checkOptions, type KeyLike, member, toBase64, type Value } from './values.js';
+import { checkNames, checkOptions, keyBytes, type KeyLike, member, type Value } from './values.js';
 
 /** About what the names of its members and its idempotency key add to an operation. */
 const OVERHEAD_CHARACTERS = 100;
@@ -44,7 +44,7 @@ export function sizeOf(op: Op): number {
 /** An operation on one key. It is built by assignments, since spreading would take most of a put's time. */
 export function keyOp(name: string, key: KeyLike, condition: Condition): Op {
   checkCondition(condition);
-  const op: Op = typeof key === 'string' ? { op: name, key } : { op: name, key_b64: toBase64(key) };
+  const op: Op = typeof key === 'string' ? { op: name, key } : { op: name, key_b64: keyBytes(key).toBase64() };
   const { ifAbsent, ifExists, ifVersion } = condition;
   if (ifAbsent) op.if_absent = true;
   if (ifExists) op.if_exists = true;

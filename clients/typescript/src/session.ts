@@ -1,5 +1,6 @@
 /** The settings of a client, and what its calls share. */
 
+import { encodeText } from './bytes.js';
 import { Dispatcher } from './dispatcher.js';
 import { Exchange, type Timer } from './exchange.js';
 import { sendGroup } from './group.js';
@@ -8,7 +9,7 @@ import { hasOwnDispatcher, hasOwnFetch, nodeWire } from './node.js';
 import { Budget, Route } from './retry.js';
 import { Prober } from './silence.js';
 import { Turns } from './turns.js';
-import { checkNames, toBase64 } from './values.js';
+import { checkNames } from './values.js';
 import { USER_AGENT } from './version.js';
 import { fetchWire, type Message, type Wire } from './wire.js';
 
@@ -137,5 +138,6 @@ function authorization({ user, password, token }: Settings): Record<string, stri
     return { authorization: `Bearer ${token.trim()}` };
   }
   if (user === undefined && password === undefined) return {};
-  return { authorization: `Basic ${toBase64(`${user ?? 'default'}:${password ?? ''}`)}` };
+  const credentials = encodeText(`${user ?? 'default'}:${password ?? ''}`);
+  return { authorization: `Basic ${credentials.toBase64()}` };
 }

@@ -11,7 +11,7 @@
  * 3. No element begins with 0xff. So the tuples that extend `p` are exactly the keys from `p` up to `p + 0xff`.
  */
 
-import { decodeText, encodeText, fromHex, toHex } from './bytes.js';
+import { decodeText, encodeText } from './bytes.js';
 
 const NULL = 0x00;
 const BYTES = 0x01;
@@ -103,7 +103,7 @@ class Writer {
     else if (element === null) this.null(depth);
     else if (element instanceof Uint8Array) this.string(BYTES, element);
     else if (element instanceof Float) this.double(element.value);
-    else if (element instanceof Uuid) this.bytes.push(UUID, ...fromHex(element.text.replaceAll('-', '')));
+    else if (element instanceof Uuid) this.bytes.push(UUID, ...Uint8Array.fromHex(element.text.replaceAll('-', '')));
     else if (isTuple(element)) this.nested(element, depth + 1);
     else throw unsupported(element);
   }
@@ -133,7 +133,7 @@ class Writer {
   private integer(value: number | bigint): void {
     const isNegative = value < 0;
     const magnitude = isNegative ? -value : value;
-    const digits = magnitude > 0 ? fromHex(magnitude.toString(16)) : new Uint8Array();
+    const digits = magnitude > 0 ? bigEndian(magnitude) : new Uint8Array();
     const { length } = digits;
     if (length > MOST_INTEGER_BYTES) {
       throw new TypeError(`an integer in a tuple has at most ${MOST_INTEGER_BYTES} bytes: pass it as a Uint8Array`);
@@ -166,6 +166,15 @@ function unsupported(element: unknown): TypeError {
   const kind = typeof element === 'object' ? 'an object' : typeof element;
   const allowed = 'a string, an integer, a boolean, null, a Uint8Array, a Float, a Uuid or an array';
   return new TypeError(`a tuple cannot hold ${kind}: use ${allowed}`);
+}
+
+/** For the few bytes of a usual integer, this loop is faster than `Uint8Array.fromHex`. */
+function bigEndian(magnitude: number | bigint): Uint8Array {
+  const digits = magnitude.toString(16);
+  const even = digits.length % 2 === 0 ? digits : `0${digits}`;
+  const bytes = new Uint8Array(even.length / 2);
+  for (let index = 0; index < bytes.length; index++) bytes[index] = parseInt(even.slice(2 * index, 2 * index + 2), 16);
+  return bytes;
 }
 
 function inverted(bytes: Uint8Array): Uint8Array {
@@ -209,9 +218,9 @@ class Reader {
       case TRUE:
         return true;
       case UUID:
-        return new Uuid(toHex(this.take(UUID_BYTES)).replace(/(.{8})(.{4})(.{4})(.{4})/, '$1-$2-$3-$4-'));
+        return new Uuid(this.take(UUID_BYTES).toHex().replace(/(.{8})(.{4})(.{4})(.{4})/, '$1-$2-$3-$4-'));
       default:
-        throw malformed(`byte ${this.offset - 1} is 0x${toHex(Uint8Array.of(code))}, which is no supported type code`);
+        throw malformed(`byte ${this.offset - 1} is 0x${Uint8Array.of(code).toHex()}, which is no supported type code`);
     }
   }
 
@@ -272,7 +281,7 @@ class Reader {
 }
 
 function magnitudeOf(digits: Uint8Array): bigint {
-  return BigInt(`0x0${toHex(digits)}`);
+  return BigInt(`0x0${digits.toHex()}`);
 }
 
 function integerOf(value: bigint): number | bigint {

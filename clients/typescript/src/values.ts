@@ -6,6 +6,8 @@ import { isTuple, pack, type Tuple, type TupleElement, unpack } from './tuple.js
 const encoder = new TextEncoder();
 /** A function takes only so many arguments. */
 const CHUNK_BYTES = 8192;
+/** Up to this length, which is 63 bytes, `atob` and a copy take about half the time of `Uint8Array.fromBase64`. */
+const LONGEST_SHORT_BASE64 = 84;
 const PRINTABLE_ASCII = /^[ -~]*$/;
 
 /** A value that is stored as a JSON document. */
@@ -135,18 +137,15 @@ export function fromBinary(binary: string): Uint8Array {
   return bytes;
 }
 
-export function toBase64(key: KeyLike): string {
-  return btoa(toBinary(key));
-}
-
 /** Encodes the member `name` or `name_b64`. */
 export function member(name: string, value: Value): Record<string, string> {
   if (value instanceof Json) return { [name]: value.text, type: 'json' };
-  return typeof value === 'string' ? { [name]: value } : { [`${name}_b64`]: toBase64(valueBytes(value)) };
+  return typeof value === 'string' ? { [name]: value } : { [`${name}_b64`]: valueBytes(value).toBase64() };
 }
 
 export function readMember(text: string | undefined, base64: string | undefined): Uint8Array {
-  return base64 === undefined ? encoder.encode(text) : fromBinary(atob(base64));
+  if (base64 === undefined) return encoder.encode(text);
+  return base64.length <= LONGEST_SHORT_BASE64 ? fromBinary(atob(base64)) : Uint8Array.fromBase64(base64);
 }
 
 /** Refuses unknown options, and a bare value in place of the options. */

@@ -35,6 +35,15 @@ beforeEach(async () => {
   await script();
 });
 
+test('bytes of any length survive base64', async () => {
+  const values = Array.from({ length: 130 }, (_, length) => Uint8Array.from({ length }, (_, index) => 255 - index));
+  const batch = new Batch();
+  for (const value of values) batch.put(['length', value.length], value);
+  await db.batch(batch);
+  const { entries } = await db.readRange({ prefix: ['length'], limit: values.length });
+  assert.deepEqual(entries.map((entry) => entry.value), values);
+});
+
 test('any bytes are a key', async () => {
   for (const key of ['', '.', '..', 'a/../b', 'a +%&?#', '\ufeff\u2028', Uint8Array.of(0, 255)]) {
     const bytes = new Uint8Array(Buffer.from(key));
