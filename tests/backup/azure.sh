@@ -4,16 +4,15 @@
 #   tests/backup/azure.sh cargo xtask object-store
 #
 # The command finds the container's address in FIRN_TEST_BUCKET, and endpoint and credentials in a variable of Azure's
-# tools. The server is azurite from npm, installed once into AZURE_DIR (default: target/azure). AZURE_PORT is the first
+# tools. The server is azurite from npm, installed into AZURE_DIR (default: target/azure). AZURE_PORT is the first
 # port to try (default: 22160).
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 scratch=${AZURE_DIR:-${CARGO_TARGET_DIR:-$root/target}/azure}
 [ $# -gt 0 ] || { echo "name a command to run" >&2; exit 2; }
-[ -d "$scratch/node_modules/azurite" ] ||
-    npm install --silent --no-audit --no-fund --prefix "$scratch" azurite@3.37.0 @azure/storage-blob@12
 if [ -z "${ISOLATED:-}" ]; then
+    npm install --silent --no-audit --no-fund --prefix "$scratch" azurite@3.38.0 @azure/storage-blob@12.35.0
     # The command may build tests, and has no network.
     cargo fetch --quiet --locked --target host-tuple --manifest-path "$root/Cargo.toml"
     exec "$root/tests/isolated.sh" sh "$0" "$@"

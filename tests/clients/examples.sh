@@ -10,7 +10,7 @@ mkdir -p "$libraries/go" "$libraries/java" "$libraries/dotnet"
 python3 -m pip install --quiet --target "$libraries/python" 'redis==8.*'
 export PYTHONPATH="$libraries/python"
 
-npm install --silent --no-audit --no-fund --prefix "$libraries/node" ioredis@6.0
+npm install --silent --no-audit --no-fund --prefix "$libraries/node" ioredis@6.2
 export NODE_PATH="$libraries/node/node_modules"
 
 (cd "$libraries/go" && go mod init examples && go get github.com/redis/go-redis/v9@v9.22)

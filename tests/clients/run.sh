@@ -24,12 +24,12 @@ has() { command -v "$1" >/dev/null 2>&1; }
 if [ -z "${ISOLATED:-}" ]; then
     if has python3; then
         [ -d "$scratch/python" ] || python3 -m venv "$scratch/python"
-        "$scratch/python/bin/pip" install --quiet redis==8.1.0 valkey==6.2.0 \
-            grpcio==1.86.1 grpcio-reflection==1.86.0 grpcio-health-checking==1.86.0
+        "$scratch/python/bin/pip" install --quiet redis==8.2.1 valkey==6.2.0 \
+            grpcio==1.86.1 grpcio-reflection==1.86.1 grpcio-health-checking==1.86.1
     fi
     if has node && has npm; then
         mkdir -p "$scratch/node"
-        (cd "$scratch/node" && npm install --prefix . --silent --no-fund --no-audit ioredis@6.0.0 redis@6.3.1 @valkey/valkey-glide@2.5.2 >/dev/null 2>&1)
+        (cd "$scratch/node" && npm install --prefix . --silent --no-fund --no-audit ioredis@6.2.0 redis@6.4.0 @valkey/valkey-glide@2.6.2 >/dev/null 2>&1)
     fi
     CARGO_PROFILE_DEV_DEBUG=false cargo build --quiet --locked --manifest-path "$here/rust/Cargo.toml" \
         --target-dir "$scratch/rust"

@@ -38,8 +38,9 @@ has() { command -v "$1" >/dev/null 2>&1; }
 if [ -z "${ISOLATED:-}" ]; then
     if has python3; then
         [ -x "$python" ] || python3 -m venv "$scratch/python"
+        # Django 6 does not run on Python 3.11.
         "$python" -m pip install --quiet redis==8.2.1 celery==5.7.0 rq==3.1.0 Flask-Limiter==4.1.1 \
-            Flask==3.1.3 django-redis==7.0.0 Django==5.2.20 dramatiq==2.2.1 huey==3.5.5 pytest==9.2.0 \
+            Flask==3.1.3 django-redis==7.0.0 Django==5.2.20 dramatiq==2.2.1 huey==3.6.3 pytest==9.2.0 \
             pytest-asyncio==1.5.0
         # It wants an older redis-py than the others.
         [ -x "$arq" ] || python3 -m venv "$scratch/arq"
@@ -52,8 +53,8 @@ if [ -z "${ISOLATED:-}" ]; then
     fi
     if has node && has npm; then
         mkdir -p "$scratch/node"
-        (cd "$scratch/node" && npm install --prefix . --silent --no-fund --no-audit bullmq@6.7.12 ioredis@6.2.0 redis@6.4.0 \
-            rate-limiter-flexible@11.6.2 redlock@4.2.0 socket.io@4.8.4 socket.io-client@4.8.4 \
+        (cd "$scratch/node" && npm install --prefix . --silent --no-fund --no-audit bullmq@6.9.14 ioredis@6.2.0 redis@6.4.0 \
+            rate-limiter-flexible@11.10.0 redlock@4.2.0 socket.io@4.8.4 socket.io-client@4.8.4 \
             @socket.io/redis-streams-adapter@0.3.1 @socket.io/redis-adapter@8.3.0 >/dev/null 2>&1)
     fi
     exec "$root/tests/isolated.sh" sh "$0" "$binary"

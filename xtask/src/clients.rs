@@ -16,7 +16,7 @@ pub(crate) fn clients(args: &[&str]) -> Result {
 
 /// Runs `tests/clients/failover.py`, with a new build unless `args` names a binary.
 pub(crate) fn failover(args: &[&str]) -> Result {
-    let mut script = Command::new(virtualenv("failover-python", &["redis==8.1.0"])?);
+    let mut script = Command::new(virtualenv("failover-python", &["redis==8.2.1"])?);
     let libraries = target("failover-node");
     let mut npm = Command::new("npm");
     npm.args([
@@ -24,7 +24,7 @@ pub(crate) fn failover(args: &[&str]) -> Result {
         "--silent",
         "--no-fund",
         "--no-audit",
-        "ioredis@6.0.0",
+        "ioredis@6.2.0",
         "--prefix",
     ]);
     run("npm", npm.arg(&libraries))?;
@@ -83,16 +83,18 @@ pub(crate) fn http_fuzz(args: &[&str]) -> Result {
     run("http-fuzz", &mut isolated(script.arg(binary).arg(examples)))
 }
 
-/// Creates a Python virtual environment with `packages` on first use, and returns its interpreter.
+/// Creates a Python virtual environment with `packages`, unless it has them, and returns its interpreter.
 pub(crate) fn virtualenv(name: &str, packages: &[&str]) -> Result<PathBuf> {
     let dir = target(name);
     let (python, marker) = (dir.join("bin/python3"), dir.join("installed"));
-    if !marker.exists() {
+    let wanted = packages.join(" ");
+    let installed = fs::read_to_string(&marker).unwrap_or_default();
+    if installed != wanted {
         let mut venv = Command::new("python3");
         run("python", venv.args(["-m", "venv"]).arg(&dir))?;
         let pip = ["-m", "pip", "install", "--quiet"];
         run("pip", Command::new(&python).args(pip).args(packages))?;
-        fs::write(&marker, "").map_err(file_error(&marker))?;
+        fs::write(&marker, wanted).map_err(file_error(&marker))?;
     }
     Ok(python)
 }

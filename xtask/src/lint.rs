@@ -74,7 +74,7 @@ fn python(tools: &SearchPath, files: &[&Path]) -> Result {
     }
     let libraries = [
         "httptools==0.9.0",
-        "redis==8.1.0",
+        "redis==8.2.1",
         "pytest==9.2.0",
         "opentelemetry-api==1.46.2",
     ];

@@ -11,7 +11,8 @@ mkdir -p "$2"
 cd "$2"
 
 python_packages="openapi-python-client==0.29.1"
-node_packages="openapi-typescript@7.13.0 openapi-fetch@0.17.0 typescript@5.9.3 @types/node@20"
+# openapi-typescript accepts only TypeScript 5.
+node_packages="openapi-typescript@7.13.0 openapi-fetch@0.17.0 typescript@5.9.3 @types/node@26.6.13"
 if [ "$(cat installed 2>/dev/null)" != "$python_packages $node_packages" ]; then
     python3 -m venv python
     python/bin/pip install --quiet --no-compile "$python_packages"
