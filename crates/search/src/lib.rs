@@ -10,11 +10,12 @@
 //!    `matching` does. Where they cannot, as for a phrase, the document is read.
 //! 4. **All memory and work are reported** to the corpus, which can stop them.
 //!
-//! Module order, bottom first (a module uses only modules before it in this list): `error`, `punctuation`, `text`,
-//! `words`, `pattern`, `geo`, `vector`, `schema`, `document`, `corpus`, `meters`, `terms`, `cursors`, `ids`, `stored`,
-//! `query`, `request`, `statistics`, `matching`, `hits`, `fields`, `legacy`, `find`.
+//! Module order, bottom first (a module uses only modules before it in this list): `error`, `case`, `punctuation`,
+//! `text`, `words`, `pattern`, `geo`, `vector`, `schema`, `document`, `corpus`, `meters`, `terms`, `cursors`, `ids`,
+//! `stored`, `query`, `request`, `statistics`, `matching`, `hits`, `fields`, `legacy`, `find`.
 #![deny(missing_docs)]
 
+mod case;
 mod corpus;
 mod cursors;
 mod document;
@@ -47,7 +48,7 @@ pub use hits::{Found, Hit, Summary};
 pub use request::Request;
 pub use schema::{Attribute, AttributeKind, KeyType, MAX_KEY_BYTES, Schema};
 pub use statistics::Counts;
-pub use text::{Language, Tokenizer};
+pub use text::{Language, Tokenizer, fold};
 pub use vector::VectorType;
 
 #[cfg(test)]

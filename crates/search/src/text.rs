@@ -5,6 +5,7 @@ use std::panic::catch_unwind;
 
 use rust_stemmers::{Algorithm, Stemmer};
 
+use crate::case::{self, DOTTED_I};
 use crate::punctuation;
 
 /// A word of a document is not stemmed if it has fewer bytes than this.
@@ -24,8 +25,8 @@ pub(crate) fn is_separator(byte: u8) -> bool {
     byte.is_ascii() && !byte.is_ascii_alphanumeric() && !matches!(byte, b'_' | b'\\')
 }
 
-/// The text in lower case.
-pub(crate) fn fold(text: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
+/// The text in lower case, as an index stores it. Bytes that are not UTF-8 stay as they are.
+pub fn fold(text: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let is_folded = |byte: &u8| byte.is_ascii() && !byte.is_ascii_uppercase();
     if text.iter().all(is_folded) {
         return text;
@@ -36,8 +37,9 @@ pub(crate) fn fold(text: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let mut folded = Vec::with_capacity(text.len());
     for chunk in text.utf8_chunks() {
         // Letter by letter, so that a prefix of a word folds to a prefix of the folded word.
-        let valid: String = chunk.valid().chars().flat_map(char::to_lowercase).collect();
-        folded.extend_from_slice(valid.as_bytes());
+        for character in chunk.valid().chars() {
+            case::push_lower(&mut folded, character);
+        }
         folded.extend_from_slice(chunk.invalid());
     }
     folded.into()
@@ -178,8 +180,6 @@ impl Language {
     }
 
     fn run_stemmer(self, word: &str) -> Cow<'_, str> {
-        /// The result of `fold` for the Turkish capital `İ`.
-        const DOTTED_I: &str = "i\u{307}";
         let stemmer = Stemmer::create(self.1);
         if self.1 == Algorithm::Turkish && word.contains(DOTTED_I) {
             return stemmer

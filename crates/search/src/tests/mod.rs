@@ -3,6 +3,7 @@
 mod costs;
 mod examples;
 mod random;
+mod stability;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

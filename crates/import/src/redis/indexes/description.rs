@@ -104,13 +104,7 @@ fn shortest(digits: Vec<u8>) -> Vec<u8> {
 /// Lower-cases a stop word as FirnDB does. Redis 7 lower-cases only ASCII letters, so its words need this before a
 /// comparison.
 fn lower_case(word: &[u8]) -> Vec<u8> {
-    let mut lower = Vec::new();
-    for chunk in word.utf8_chunks() {
-        let letters = chunk.valid().chars().flat_map(char::to_lowercase);
-        lower.extend(String::from_iter(letters).bytes());
-        lower.extend_from_slice(chunk.invalid());
-    }
-    lower
+    firn_search::fold(word.into()).into_owned()
 }
 
 /// The options of an attribute, by the names that Redis uses.
