@@ -86,8 +86,8 @@ impl Failure {
         self
     }
 
-    /// Prints the failure to stderr and returns the process exit code.
-    pub(crate) fn report(&self) -> ExitCode {
+    /// Prints the failure to stderr.
+    pub(crate) fn print(&self) {
         if let Some(message) = &self.message {
             crate::output::warn(format_args!("firn: {message}"));
         }
@@ -102,6 +102,11 @@ impl Failure {
         if let Some(advice) = &self.advice {
             crate::output::warn(format_args!("      {advice}"));
         }
+    }
+
+    /// Prints the failure, and returns the exit code of the process.
+    pub(crate) fn report(&self) -> ExitCode {
+        self.print();
         ExitCode::from(self.exit as u8)
     }
 

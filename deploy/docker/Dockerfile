@@ -13,7 +13,7 @@
 # It must also have CA certificates in /etc/ssl/certs, or apt-get to install them.
 # RUST must provide a C compiler, which builds Lua and AWS-LC. The official slim images include gcc.
 ARG BASE=debian:trixie-slim
-ARG RUST=rust:1.95-slim-trixie
+ARG RUST=rust:1.100-slim-trixie
 
 FROM ${BASE} AS base
 # Backups to an https:// object store and imports over TLS verify the server with these certificates.

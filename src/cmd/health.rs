@@ -29,7 +29,7 @@ pub(crate) fn run(args: &HealthArgs) -> Result<()> {
         None => {
             // The health check's user may lack permission to read the configuration file.
             let config = super::serve::load(&SettingArgs::default()).unwrap_or_else(|failure| {
-                failure.report();
+                failure.print();
                 Config::default()
             });
             let builder = firn_client::Client::builder(&address_of(&config));

@@ -7,3 +7,6 @@
 //! `cargo install` and builds with `-p firn` do not get them. Cargo cannot choose features by the profile.
 //!
 //! `cargo xtask check` fails if a feature is missing here.
+
+// Cargo warns of a dependency that no code names.
+use {idna_adapter as _, regex as _, serde as _, tokio as _};

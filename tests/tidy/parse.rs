@@ -256,7 +256,9 @@ impl Visit<'_> for Parsed {
     }
 
     fn visit_signature(&mut self, node: &syn::Signature) {
-        self.add_unsafe(node.unsafety.as_ref().map(|word| word.span));
+        if let syn::Safety::Unsafe(word) = &node.safety {
+            self.add_unsafe(Some(word.span));
+        }
         visit::visit_signature(self, node);
     }
 

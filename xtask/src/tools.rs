@@ -17,25 +17,25 @@ pub(crate) struct Tool {
 
 pub(crate) const CARGO_DENY: Tool = Tool {
     name: "cargo-deny",
-    version: "0.20.2",
+    version: "0.22.3",
     on_conda_forge: true,
 };
 
 pub(crate) const CARGO_NEXTEST: Tool = Tool {
     name: "cargo-nextest",
-    version: "0.9.143",
+    version: "0.9.155",
     on_conda_forge: true,
 };
 
 pub(crate) const CARGO_SEMVER_CHECKS: Tool = Tool {
     name: "cargo-semver-checks",
-    version: "0.51.0",
+    version: "0.52.0",
     on_conda_forge: false,
 };
 
 pub(crate) const MDBOOK: Tool = Tool {
     name: "mdbook",
-    version: "0.5.2",
+    version: "0.5.4",
     on_conda_forge: true,
 };
 

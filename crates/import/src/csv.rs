@@ -18,7 +18,7 @@ use crate::messages::note;
 use crate::value_type::Contents;
 
 /// Supported column separators.
-const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
+const SEPARATORS: [u8; 3] = *b",;\t";
 
 const MAX_COLUMNS: usize = 1 << 20;
 

@@ -237,7 +237,7 @@ impl Model for CollectionCase {
 
     fn actions(&self, store: &Store, actions: &mut Vec<Action>) {
         actions.extend((0..store.movers.len()).map(|piece| Action::NextStep { piece }));
-        for shard in 0..2 {
+        for (shard, state) in store.shards.iter().enumerate() {
             actions.extend([
                 Action::Freeze { shard },
                 Action::Thaw { shard },
@@ -246,7 +246,7 @@ impl Model for CollectionCase {
                 Action::ReplaceField { shard },
                 Action::FindGarbage { shard },
             ]);
-            let garbage = store.shards[shard].garbage.iter();
+            let garbage = state.garbage.iter();
             actions.extend(garbage.map(|&prefix| Action::DeleteGarbage { shard, prefix }));
         }
     }

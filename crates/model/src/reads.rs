@@ -5,7 +5,7 @@
 
 use crate::bug::Bug;
 use crate::case::Case;
-use crate::shard::{ABSENT, KEYS, SHARDS, Set, contains, members};
+use crate::shard::{ABSENT, KEYS, Set, contains, members};
 use crate::world::{Action, Get, Scan, World, pair_bit};
 
 /// The shards that a scan marks: all that may own a key or keep a record.
@@ -20,8 +20,8 @@ impl World {
         if self.get.is_some() {
             actions.push(Action::ResumeGet);
         } else if case.gets {
-            for shard in 0..SHARDS {
-                let keys = members(self.shards[shard].owned);
+            for (shard, state) in self.shards.iter().enumerate() {
+                let keys = members(state.owned);
                 actions.extend(keys.map(|key| Action::Get { key, shard }));
             }
         }

@@ -23,8 +23,8 @@ impl World {
         let Some(write) = case.call else {
             return;
         };
-        for id in 0..CALL_IDS {
-            let shards = members(self.call.in_flight[id]);
+        for (id, in_flight) in self.call.in_flight.into_iter().enumerate() {
+            let shards = members(in_flight);
             actions.extend(shards.map(|shard| Action::LateCall { shard, id }));
         }
         match self.call.sent_to.map(usize::from) {

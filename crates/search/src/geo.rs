@@ -107,13 +107,15 @@ impl Circle {
         let north = (latitude + angle).min(MAX_LATITUDE);
         let bands = band(south)..=band(north);
         if latitude.abs() + angle >= MAX_LATITUDE {
-            return (bands, vec![0..=step(MAX_LONGITUDE)]);
+            let all_positions = 0..=step(MAX_LONGITUDE);
+            return (bands, vec![all_positions]);
         }
         let sine = angle.to_radians().sin() / latitude.to_radians().cos();
         let reach = sine.min(1.0).asin().to_degrees() + MARGIN;
         let west = longitude - reach;
         let east = longitude + reach;
-        let mut positions = vec![step(west)..=step(east.min(MAX_LONGITUDE))];
+        let around_center = step(west)..=step(east.min(MAX_LONGITUDE));
+        let mut positions = vec![around_center];
         if west <= -MAX_LONGITUDE {
             positions.push(step(west + 2.0 * MAX_LONGITUDE)..=step(MAX_LONGITUDE));
         }

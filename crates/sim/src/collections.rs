@@ -250,7 +250,12 @@ fn members(reply: &Reply) -> Option<Vec<(u8, i64)>> {
             })
             .collect(),
         // ZPOPMIN replies with a flat array.
-        _ => items.chunks_exact(2).map(pair).collect(),
+        _ => items
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .map(|two| pair(two))
+            .collect(),
     }
 }
 

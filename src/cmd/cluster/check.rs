@@ -114,7 +114,7 @@ fn start_all(member: &MemberArgs) -> Result<(Vec<Running>, bool)> {
             Ok(running) => all.push(running),
             Err(failure) => {
                 warn(format_args!("shard {} is not checked:", shard.shard));
-                failure.report();
+                failure.print();
                 is_complete = false;
             }
         }

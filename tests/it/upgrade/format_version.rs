@@ -16,8 +16,8 @@ use crate::upgrade::releases::Release;
 
 fn put_and_get(cluster: &Cluster, key: &str) {
     let path = format!("/v1/keys/{key}");
-    for at in 0..3 {
-        let mut connection = Connection::open(&cluster.nodes[at].http).unwrap();
+    for (at, node) in cluster.nodes.iter().enumerate() {
+        let mut connection = Connection::open(&node.http).unwrap();
         let started_at = Instant::now();
         // A node that just restarted may not know the leader yet.
         while connection.request("PUT", &path, b"v").unwrap().status != 204 {

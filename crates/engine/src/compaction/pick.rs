@@ -442,9 +442,9 @@ pub fn debt_bytes<T, B>(version: &Version<T, B>, options: &PickOptions) -> u64 {
         incoming = level_bytes(0);
         debt = incoming.saturating_add(level_bytes(picker.base));
     }
-    for level in picker.base..LAST {
+    for (level, target) in (picker.base..LAST).zip(&picker.targets[picker.base..]) {
         let bytes = level_bytes(level).saturating_add(incoming);
-        incoming = bytes.saturating_sub(picker.targets[level]);
+        incoming = bytes.saturating_sub(*target);
         if incoming > 0 {
             let share = incoming as f64 / bytes as f64;
             let overlapped = (level_bytes(level + 1) as f64 * share) as u64;

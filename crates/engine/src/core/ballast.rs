@@ -88,7 +88,7 @@ impl Core {
         };
         let covered = &self.ballast.covered_memtable_bytes;
         // It stays `usize::MAX` if the ballast has reached its limit, or if a resize is due anyway.
-        let _ = covered.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lower);
+        let _ = covered.try_update(Ordering::Relaxed, Ordering::Relaxed, lower);
     }
 
     /// Whether the ballast could not grow, and its space and the free space may soon be too little to flush the

@@ -556,7 +556,7 @@ impl Core {
         let order = Ordering::Relaxed;
         let subtract = |count: usize| Some(count.saturating_sub(bytes));
         // Cannot fail: the closure always returns `Some`.
-        let _ = self.memtables_bytes.fetch_update(order, order, subtract);
+        let _ = self.memtables_bytes.try_update(order, order, subtract);
     }
 
     /// Recomputes the total memory of all memtables.

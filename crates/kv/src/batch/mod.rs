@@ -301,7 +301,7 @@ pub struct KvBatch {
     /// The namespace of the operations that name none.
     pub namespace: Cow<'static, str>,
     /// The operations, in order. A single one needs no allocation.
-    pub ops: SmallVec<[Op; 1]>,
+    pub ops: SmallVec<Op, 1>,
 }
 
 impl Wire for KvBatch {
@@ -322,7 +322,7 @@ impl Wire for KvBatch {
 impl KvBatch {
     /// A batch whose operations are in this namespace, unless they name another.
     #[inline]
-    pub fn new(namespace: &str, ops: impl Into<SmallVec<[Op; 1]>>) -> Arc<Self> {
+    pub fn new(namespace: &str, ops: impl Into<SmallVec<Op, 1>>) -> Arc<Self> {
         let namespace = if namespace == DEFAULT_NAMESPACE {
             Cow::Borrowed(DEFAULT_NAMESPACE)
         } else {

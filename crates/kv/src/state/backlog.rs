@@ -114,7 +114,7 @@ impl Backlog {
         self.count_reclaimed(rows);
         let pay = |debt: i64| Some((debt - rows as i64).clamp(-MAX_ADVANCE, MAX_DEBT));
         // Cannot fail, because the closure returns `Some`.
-        let _ = self.debt.fetch_update(Relaxed, Relaxed, pay);
+        let _ = self.debt.try_update(Relaxed, Relaxed, pay);
         if !self.has_debt() {
             self.paid.notify_waiters();
         }

@@ -72,7 +72,7 @@ impl Kv {
         };
         let order = Ordering::Relaxed;
         let last = &self.last_time_micros;
-        let (Ok(last) | Err(last)) = last.fetch_update(order, order, |last| Some(next(last)));
+        let (Ok(last) | Err(last)) = last.try_update(order, order, |last| Some(next(last)));
         next(last)
     }
 

@@ -93,6 +93,6 @@ pub fn index_expiry(
     let Some(at) = at else {
         return Ok(());
     };
-    hash.0.meta = ShortBytes::from_slice(&[1]);
+    hash.0.meta = ShortBytes::from(&[1]);
     ttl_index::insert(txn, (&hash.0.key, field), old, at)
 }

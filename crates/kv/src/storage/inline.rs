@@ -267,7 +267,7 @@ impl InlineTable {
             self.rows[index].origin = Origin::NEW;
             return;
         }
-        let key = ShortBytes::from_slice(key);
+        let key = ShortBytes::from(key);
         self.uncount(old);
         self.rows[index] = self.row_of(&key, value);
     }

@@ -162,7 +162,7 @@ impl Collection {
     pub(crate) fn new(key: &[u8], kind: Type) -> Box<Self> {
         Box::new(Self {
             kind,
-            key: ShortBytes::from_slice(key),
+            key: ShortBytes::from(key),
             expiry: None,
             meta: ShortBytes::new(),
             rows: Elements::Inline(InlineTable::default()),
@@ -209,7 +209,7 @@ impl Collection {
         collection.deletions.set(Deletions::new(version));
         let form = r.u8()?;
         if form == INLINE_FORM {
-            collection.meta = ShortBytes::from_slice(r.bytes()?);
+            collection.meta = ShortBytes::from(r.bytes()?);
             collection.rows = Elements::Inline(InlineTable::decode(&mut r)?);
             return r.is_empty().then_some(collection);
         }
@@ -220,7 +220,7 @@ impl Collection {
         };
         collection.pointers = Pointers::new(id, expiry.map(|it| it.at_ms), owner.is_some());
         let mut external = External::new(key, id, owner, r.varint_u64()?);
-        collection.meta = ShortBytes::from_slice(r.bytes()?);
+        collection.meta = ShortBytes::from(r.bytes()?);
         match form {
             EXTERNAL_FORM => {}
             INDEXED_FORM => external.index = Some(Box::new(RankIndex::decode(&mut r)?)),
@@ -678,7 +678,7 @@ impl Collection {
     /// to the old key.
     fn with_key(&self, to: &[u8]) -> Box<Self> {
         let mut other = Box::new(self.clone());
-        other.key = ShortBytes::from_slice(to);
+        other.key = ShortBytes::from(to);
         other.pages = None;
         other.pointers = Pointers::default();
         if let Elements::Inline(table) = &mut other.rows {

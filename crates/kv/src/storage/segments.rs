@@ -250,7 +250,7 @@ impl Segmented {
         collection.meta.clear();
         push_varint(&mut collection.meta, self.len as u64);
         let digest = self.digest.to_le_bytes();
-        collection.meta.extend_from_slice(&digest);
+        collection.meta.extend_from_slice_copy(&digest);
     }
 }
 

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 const SHORT_BYTES: usize = 64;
 
 /// Bytes that are stored in place if they are short.
-pub type ShortBytes = SmallVec<[u8; SHORT_BYTES]>;
+pub type ShortBytes = SmallVec<u8, SHORT_BYTES>;
 
 /// The parts, one after the other. Faster than appending them.
 #[inline]
@@ -22,7 +22,7 @@ pub fn concat<const N: usize>(parts: [&[u8]; N]) -> ShortBytes {
         bytes[at..at + part.len()].copy_from_slice(part);
         at += part.len();
     }
-    ShortBytes::from_buf_and_len(bytes, len)
+    ShortBytes::inline_with_length(bytes, len)
 }
 
 /// Encodes a number as big-endian, so that byte order equals numeric order.

@@ -89,7 +89,7 @@ pub(crate) fn page(s: &mut Context, args: Args<'_>) -> CommandResult {
             .then(|| Segmented::decode(entry.key, value, None).ok_or(DAMAGED))
             .transpose()?;
         let is_collection = entry.is_typed && string.is_none();
-        let value = Some(value).filter(|_| !is_collection);
+        let value = (!is_collection).then_some(value);
         let stored_len = value.map_or(0, <[u8]>::len);
         let size = entry.key.len() + string.as_ref().map_or(stored_len, Segmented::len);
         if found.len() as u64 == page.limit || !found.is_empty() && bytes + size > max_bytes {

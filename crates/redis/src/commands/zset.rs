@@ -149,7 +149,7 @@ pub(crate) fn zadd(s: &mut Context, args: Args<'_>) -> CommandResult {
     let mut options = AddOptions::default();
     let mut at = 2;
     while at < args.len() {
-        let mut option = ShortBytes::from_slice(args.get(at));
+        let mut option = ShortBytes::from(args.get(at));
         option.make_ascii_lowercase();
         match option.as_slice() {
             b"nx" => options.nx = true,
@@ -181,7 +181,7 @@ pub(crate) fn zadd(s: &mut Context, args: Args<'_>) -> CommandResult {
             "ERR INCR option supports a single increment-element pair",
         ));
     }
-    let mut members = SmallVec::<[_; 4]>::with_capacity(pairs.len() / 2);
+    let mut members = SmallVec::<_, 4>::with_capacity(pairs.len() / 2);
     for at in (0..pairs.len()).step_by(2) {
         members.push((float(pairs.get(at)).ok_or(NOT_A_FLOAT)?, pairs.get(at + 1)));
     }

@@ -250,7 +250,7 @@ impl CommandJob {
                 let (command, args) = commands.get(at);
                 command?.key_positions(args).next().map(|at| args.get(at))
             };
-            let mut keys = SmallVec::<[_; multi_get::MAX_KEYS]>::new();
+            let mut keys = SmallVec::<_, { multi_get::MAX_KEYS }>::new();
             keys.extend(next.filter_map(first_key));
             keys.dedup();
             if keys.len() >= multi_get::MIN_KEYS {

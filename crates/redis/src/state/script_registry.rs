@@ -42,9 +42,9 @@ impl ScriptId {
     pub fn of(source: &[u8]) -> Self {
         let digit = |half: u8| b"0123456789abcdef"[usize::from(half)];
         let mut hex = [0; 40];
-        for (pair, byte) in hex.chunks_exact_mut(2).zip(Sha1::digest(source)) {
-            pair[0] = digit(byte >> 4);
-            pair[1] = digit(byte & 15);
+        let (pairs, _) = hex.as_chunks_mut();
+        for (pair, byte) in pairs.iter_mut().zip(Sha1::digest(source)) {
+            *pair = [digit(byte >> 4), digit(byte & 15)];
         }
         Self(hex)
     }

@@ -65,7 +65,7 @@ impl Node {
     /// The same as for a linearizable read.
     pub async fn probe_reads(&self) -> Result<()> {
         let left = &self.inner.fresh_probes_left;
-        let counted = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+        let counted = left.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
         let level = match counted {
             Ok(_) => ReadLevel::Linearizable,
             Err(_) => ReadLevel::Metadata,

@@ -31,9 +31,8 @@ impl Proxies {
         let builder = Matcher::builder()
             .https(proxy("HTTPS_PROXY")?)
             .http(proxy("HTTP_PROXY")?);
-        Ok(Self(
-            builder.no(get("NO_PROXY").unwrap_or_default()).build(),
-        ))
+        let builder = builder.no(get("NO_PROXY").unwrap_or_default());
+        Ok(Self(builder.build_lossy()))
     }
 }
 

@@ -930,8 +930,8 @@ impl TreeModel {
         let picker = Picker::new(version, &options, self.oldest());
         let runs = picker.runs(version.files(0).iter().map(|file| &file.meta));
         assert!(runs < options.l0_trigger as f64);
-        for level in 0..LAST {
-            assert!(version.levels()[level].bytes() <= picker.targets[level]);
+        for (level, target) in version.levels()[..LAST].iter().zip(picker.targets) {
+            assert!(level.bytes() <= target);
         }
         let is_droppable = |f: &FileMeta| picker.has_droppable_tombstones(f);
         assert!(

@@ -651,12 +651,11 @@ fn build_index(
     let mut max_shared = 0;
     let mut restart_prefix = 0;
     for (slot, (shared, suffix_len, value_len)) in index.iter_mut().zip(lengths) {
-        let prefix;
         let end = offset + suffix_len + value_len;
         if end > bytes.len() {
             return Err("an entry is longer than the block");
         }
-        if left == 0 {
+        let prefix = if left == 0 {
             left = layout.restart_interval;
             if shared != 0 || suffix_len < common {
                 return Err("a restart point does not contain its full key");
@@ -666,21 +665,21 @@ fn build_index(
             }
             max_shared = suffix_len;
             restart_prefix = ordered_prefix(bytes, offset + common, suffix_len - common);
-            prefix = restart_prefix;
+            restart_prefix
         } else {
             if shared > max_shared || shared < common {
                 return Err("an entry has an invalid shared prefix length");
             }
             max_shared = shared;
             let from_restart = shared - common;
-            prefix = if from_restart >= 4 {
+            if from_restart >= 4 {
                 restart_prefix
             } else {
                 let bits = 8 * from_restart;
                 let kept = restart_prefix & !(u32::MAX >> bits);
                 kept | ordered_prefix(bytes, offset, suffix_len) >> bits
-            };
-        }
+            }
+        };
         left -= 1;
         *slot = (u64::from(prefix) << 32 | offset as u64).to_le_bytes();
         offset = end;

@@ -211,10 +211,8 @@ impl Filter {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let (probes, stored_lines) = split_header(bytes)?;
-        let lines = stored_lines
-            .chunks_exact(LINE_BYTES)
-            .map(Line::decode)
-            .collect();
+        let (stored_lines, _) = stored_lines.as_chunks::<LINE_BYTES>();
+        let lines = stored_lines.iter().map(|line| Line::decode(line)).collect();
         Ok(Self {
             lines,
             probes: u32::from(probes),

@@ -1311,8 +1311,8 @@ pub(crate) mod tests {
             probes in proptest::collection::vec("[ab]{0,24}", 1..20),
         ) {
             let bounds: Vec<String> = bounds.iter().map(|b| format!("{common}{b}")).collect();
-            let files: Vec<_> = bounds.chunks_exact(2).enumerate().map(|(i, pair)| {
-                let mut m = meta(i as u64 + 1, &pair[0], &pair[1], (1, 1));
+            let files: Vec<_> = bounds.as_chunks().0.iter().enumerate().map(|(i, [first, last])| {
+                let mut m = meta(i as u64 + 1, first, last, (1, 1));
                 m.largest_exclusive = exclusive >> i & 1 == 1;
                 (1, m)
             }).collect();

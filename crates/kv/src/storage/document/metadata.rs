@@ -176,7 +176,7 @@ impl Metadata {
         let meta = &mut self.collection.meta;
         meta.clear();
         push_varint(meta, self.len as u64);
-        meta.extend_from_slice(&self.digest.to_le_bytes());
+        meta.extend_from_slice_copy(&self.digest.to_le_bytes());
     }
 
     pub(super) fn store(mut self, txn: &mut Transaction) -> CommandResult {

@@ -30,7 +30,7 @@ struct Survey {
     loose_bytes: usize,
     runs: usize,
     /// The position, the first row and the end of each run in the first page.
-    first_page_runs: SmallVec<[(u16, u8, u8); USUAL_RUNS]>,
+    first_page_runs: SmallVec<(u16, u8, u8), USUAL_RUNS>,
 }
 
 impl Survey {

@@ -185,7 +185,7 @@ impl RankIndex {
         let stored_changes = r.bytes()?;
         let mut changes = Vec::with_capacity(stored_changes.len() + SPARE_CHANGE_BYTES);
         changes.extend_from_slice(stored_changes);
-        let upper_bound = ShortBytes::from_slice(r.bytes()?);
+        let upper_bound = ShortBytes::from(r.bytes()?);
         let deltas = if r.is_empty() { &[] } else { r.bytes()? };
         Some(Self {
             next_node,
@@ -287,7 +287,7 @@ impl<S: Storage> Ranks<'_, S> {
     fn whole(&self) -> Bucket {
         Bucket {
             start: ShortBytes::new(),
-            end: ShortBytes::from_slice(END),
+            end: ShortBytes::from(END),
             first: 0,
             count: self.len,
         }
@@ -346,10 +346,10 @@ impl<S: Storage> Ranks<'_, S> {
             range.first += counts[..at].iter().sum::<u64>();
             range.count = counts[at];
             if at > 0 {
-                range.start = ShortBytes::from_slice(node.start(at));
+                range.start = ShortBytes::from(node.start(at));
             }
             if at + 1 < node.children_len() {
-                range.end = ShortBytes::from_slice(node.start(at + 1));
+                range.end = ShortBytes::from(node.start(at + 1));
             }
             level = node.level().checked_sub(1);
             if level.is_none() {

@@ -319,7 +319,7 @@ impl Stream {
     /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, txn: &mut Transaction, name: &[u8]) -> CommandResult {
         self.rows.remove(txn, &tagged_subkey(b'g', &[name]))?;
-        for kind in [b'c', b'p', b'q'] {
+        for kind in *b"cpq" {
             let start = tagged_subkey(kind, &[name]);
             if let (_, Bound::Excluded(end)) = prefix_bounds(&start) {
                 self.rows.remove_range(txn, &start, &end)?;

@@ -115,7 +115,7 @@ impl Stream {
     pub fn store(&mut self, txn: &mut Transaction) -> CommandResult {
         let ids = [self.last, self.max_deleted, self.first].map(Id::bytes);
         let meta = &mut self.rows.0.meta;
-        *meta = ShortBytes::from_slice(ids.as_flattened());
+        *meta = ShortBytes::from(ids.as_flattened());
         push_varint(meta, self.len);
         push_varint(meta, self.added);
         self.rows.0.store(txn, false)

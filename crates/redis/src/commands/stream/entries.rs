@@ -71,7 +71,7 @@ pub(crate) fn xadd(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
     }
     trim.validate(false)?;
-    let fields: SmallVec<[&[u8]; 8]> = args.from(at + 1).iter().collect();
+    let fields: SmallVec<&[u8], 8> = args.from(at + 1).iter().collect();
     if fields.is_empty() || fields.len() % 2 == 1 {
         return Err(command_error(
             "ERR wrong number of arguments for 'xadd' command",

@@ -524,7 +524,7 @@ async fn a_stream_that_loses_its_leader_fails_with_a_cursor_and_a_page_starts_ag
     let left = Arc::clone(&refusals);
     store.filter_calls(move |_, _, call| {
         let take_one =
-            || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+            || left.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
         if call.starts_with(READ) && take_one().is_ok() {
             Fate::Refuse
         } else {

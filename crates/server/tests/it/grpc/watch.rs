@@ -165,7 +165,7 @@ async fn filtered_changes_are_reported_as_progress() {
     };
     let mut watch = Watch::open(&rpc, request.clone()).await.unwrap();
     let busy = async {
-        for key in 0_u64.. {
+        for key in 0..u64::MAX {
             server.client.put(key.to_string(), "").await.unwrap();
         }
     };

@@ -78,7 +78,7 @@ pub(super) struct PlainWrite {
     pub(super) batch: Arc<KvBatch>,
     pub(super) namespaces: Namespaces,
     /// The idempotency results to store. If one of them already exists, the batch fails with a failed condition.
-    pub(super) results: SmallVec<[NewResult; 1]>,
+    pub(super) results: SmallVec<NewResult, 1>,
     pub(super) durability: Durability,
 }
 

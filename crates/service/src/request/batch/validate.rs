@@ -14,11 +14,11 @@ use smallvec::SmallVec;
 use crate::service::Service;
 
 /// The namespaces of a batch's operations, each with the number of consecutive operations that use it.
-pub(super) struct Namespaces(SmallVec<[(ScopedNamespace, usize); 1]>);
+pub(super) struct Namespaces(SmallVec<(ScopedNamespace, usize), 1>);
 
 impl Namespaces {
     pub(super) fn only(scoped: ScopedNamespace, op_count: usize) -> Self {
-        Self(SmallVec::from_buf([(scoped, op_count)]))
+        Self(SmallVec::from([(scoped, op_count)]))
     }
 
     pub(super) fn of_each_op(&self) -> impl Iterator<Item = &ScopedNamespace> {

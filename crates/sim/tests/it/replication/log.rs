@@ -169,8 +169,8 @@ fn a_node_joins_under_a_load_of_large_entries() {
         });
         let writer_node = node.clone();
         let writer = tokio::spawn(async move {
-            for n in 0.. {
-                writer_node.propose(large(n % 200)).await.unwrap();
+            for n in (0..200).cycle() {
+                writer_node.propose(large(n)).await.unwrap();
                 sleep(Duration::from_millis(200)).await;
             }
         });
