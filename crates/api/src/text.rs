@@ -33,7 +33,7 @@ const BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Strips a leading UTF-8 byte order mark.
 pub fn without_mark(text: &[u8]) -> &[u8] {
-    text.strip_prefix(BOM).unwrap_or(text)
+    text.trim_prefix(BOM)
 }
 
 /// Returns the decoder of UTF-16 code units that matches the text's byte order mark, or `None` if it has no UTF-16

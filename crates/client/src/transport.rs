@@ -321,7 +321,7 @@ fn timeout_error(base: &str, waited: Duration) -> Error {
 fn request_to(base: &str, target: &str) -> http::request::Builder {
     let (scheme, host) = base.split_once("://").unwrap_or_default();
     let default_port = if scheme == "https" { ":443" } else { ":80" };
-    let host = host.strip_suffix(default_port).unwrap_or(host);
+    let host = host.trim_suffix(default_port);
     http::Request::builder()
         .uri(target)
         .header(HOST, host)

@@ -21,8 +21,8 @@ pub(crate) fn read(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> {
     let mut key = None;
     let mut has_data_section = false;
     while next_line(&mut input, &mut line, &mut number, 3 * MAX_PLAIN_LINE_BYTES)? > 0 {
-        let text = line.strip_suffix(b"\n").unwrap_or(&line);
-        let text = text.strip_suffix(b"\r").unwrap_or(text);
+        let text = line.trim_suffix(b"\n");
+        let text = text.trim_suffix(b"\r");
         let line_error = |detail: &str| Failure::usage(format!("line {number}: {detail}"));
         if text.contains(&b'\r') {
             return Err(line_error("the lines end in carriage returns")

@@ -21,8 +21,8 @@ pub(crate) fn lines(mut input: Input, on_entry: &mut OnEntry<'_>) -> Result<()> 
                 "the input has Windows line endings: removing the carriage returns"
             ));
         }
-        let text = line.strip_suffix(end).unwrap_or(&line);
-        let text = text.strip_suffix(b"\n").unwrap_or(text);
+        let text = line.trim_suffix(end);
+        let text = text.trim_suffix(b"\n");
         if text.is_empty() {
             continue;
         }

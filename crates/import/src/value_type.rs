@@ -83,7 +83,7 @@ impl Cell {
             return Self::Blank;
         }
         let is_digit = |c: char| c.is_ascii_digit();
-        let unsigned = cell.strip_prefix('-').unwrap_or(cell);
+        let unsigned = cell.trim_prefix('-');
         if unsigned.starts_with(is_digit)
             && unsigned.ends_with(is_digit)
             && Text::parse(cell.as_bytes(), &mut Unlimited).is_ok()

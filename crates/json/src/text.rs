@@ -30,7 +30,7 @@ impl Text {
     /// Validates a document and makes it compact. If a name occurs twice in an object, the member keeps its first
     /// position and gets its last value.
     pub fn parse(input: &[u8], meter: &mut dyn Meter) -> Result<Self> {
-        let input = input.strip_prefix(BYTE_ORDER_MARK).unwrap_or(input);
+        let input = input.trim_prefix(BYTE_ORDER_MARK);
         meter.spend(cost::parsing(input.len()))?;
         meter.allocate(input.len())?;
         if let Err(error) = std::str::from_utf8(input) {

@@ -87,7 +87,7 @@ pub struct DataDir {
 /// Parses the name of a complete or partial state directory.
 fn state_number(name: &str) -> Option<u64> {
     let number = name.strip_prefix("state-")?;
-    let number = number.strip_suffix(".partial").unwrap_or(number);
+    let number = number.trim_suffix(".partial");
     let parsed: u64 = number.parse().ok()?;
     (parsed > 0 && number == format!("{parsed:06}")).then_some(parsed)
 }
@@ -95,7 +95,7 @@ fn state_number(name: &str) -> Option<u64> {
 /// Whether `dir` is an outgoing snapshot, complete or partial.
 fn is_snapshot(fs: &dyn Fs, dir: &Path, name: &str) -> Result<bool> {
     // TERM-INDEX-NUMBER. Earlier releases wrote it as NAME.partial first.
-    let numbers = name.strip_suffix(".partial").unwrap_or(name).split('-');
+    let numbers = name.trim_suffix(".partial").split('-');
     let numbers: Vec<_> = numbers.map(|part| part.parse::<u64>().ok()).collect();
     let [Some(term), Some(index), Some(_)] = numbers[..] else {
         return Ok(false);
@@ -201,7 +201,7 @@ impl DataDir {
         directory::check_owner(fs, root)?;
         for entry in fs.list(root)? {
             let (name, path) = (entry.name.as_str(), root.join(&entry.name));
-            let plain = name.strip_suffix(".tmp").unwrap_or(name);
+            let plain = name.trim_suffix(".tmp");
             let is_conflict = match OVERWRITTEN.iter().find(|(reserved, _)| *reserved == plain) {
                 Some((_, magic)) => entry.is_dir || !has_magic_or_is_torn(fs, &path, magic)?,
                 None if ["raft", "snapshots", "incoming"].contains(&name) => {

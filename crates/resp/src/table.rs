@@ -324,7 +324,7 @@ commands! {
 /// Whether the server has the command with this name, such as `get` or `client|list`.
 pub fn has_command(name: &str) -> bool {
     // Every container answers `HELP`.
-    let row = name.strip_suffix("|help").unwrap_or(name);
+    let row = name.trim_suffix("|help");
     COMMANDS.find(row.as_bytes()).is_some()
 }
 

@@ -30,7 +30,7 @@ pub fn key(limits: &Limits, key: &[u8]) -> Result<()> {
 /// # Errors
 /// Key too large.
 pub fn bound(limits: &Limits, bound: &[u8]) -> Result<()> {
-    key(limits, bound.strip_suffix(&[0]).unwrap_or(bound))
+    key(limits, bound.trim_suffix(&[0]))
 }
 
 /// Rejects a value that exceeds `limits.value_bytes`.

@@ -161,7 +161,7 @@ impl Importer<'_> {
                 _ => format!("{round:04}/").into_bytes(),
             };
             let skipped = files::walk(root, &mut |found| {
-                let relative = found.path.strip_prefix(root).unwrap_or(&found.path);
+                let relative = found.path.trim_prefix(root);
                 let key = [&prefix, relative.as_os_str().as_bytes()].concat();
                 if found.len > MAX_VALUE_BYTES as u64 {
                     let message = format!(

@@ -289,7 +289,7 @@ impl Connection {
     /// Runs a command whose reply is a string.
     pub(crate) fn text(&mut self, words: &[&str]) -> Result<String> {
         match self.call(words)? {
-            Reply::Text(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+            Reply::Text(text) => Ok(String::from_utf8_lossy_owned(text)),
             _ => Err(self.unexpected(words[0])),
         }
     }

@@ -158,7 +158,7 @@ pub(super) fn rewrite(name: &[u8], words: &mut Words) -> Result<Outcome, Problem
         }
         b"restore" | b"restore-asking" => hold_restore(words)?,
         _ => {
-            let unit: &[u8] = match name.strip_prefix(b"h").unwrap_or(name) {
+            let unit: &[u8] = match name.trim_prefix(b"h") {
                 b"expire" => b"ex",
                 b"pexpire" => b"px",
                 b"expireat" => b"exat",

@@ -66,9 +66,9 @@ impl Parsed {
         match &rest[at..] {
             [] => {}
             [b'e' | b'E', exponent @ ..] => {
-                let exponent = exponent.strip_prefix(b"+").unwrap_or(exponent);
+                let exponent = exponent.trim_prefix(b"+");
                 let exponent = std::str::from_utf8(exponent).ok()?;
-                let plain = exponent.strip_prefix('-').unwrap_or(exponent);
+                let plain = exponent.trim_prefix('-');
                 if plain.is_empty() || !plain.bytes().all(|b| b.is_ascii_digit()) {
                     return None;
                 }

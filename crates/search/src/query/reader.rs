@@ -190,7 +190,7 @@ impl<'a> Reader<'a> {
         } else {
             text.extend_from_slice(&self.argument_before(b"()[]{};,|=@")?);
         }
-        let found = number(text.strip_prefix(b"--").unwrap_or(&text));
+        let found = number(text.trim_prefix(b"--"));
         found.ok_or_else(|| {
             self.at = start;
             self.error("a number")

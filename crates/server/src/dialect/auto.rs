@@ -70,7 +70,7 @@ pub(super) async fn handle(call: &mut Call<'_>) -> DialectReply {
 /// Returns whether a path under `/kv` belongs to `kv-verbs`.
 async fn is_kv_verbs(call: &mut Call<'_>) -> Result<bool, DialectReply> {
     let rest = call.path().strip_prefix("/kv/").unwrap_or_default();
-    let rest = rest.strip_suffix('/').unwrap_or(rest);
+    let rest = rest.trim_suffix('/');
     let (first, key) = rest.split_once('/').unwrap_or((rest, ""));
     let with_key = !key.is_empty();
     let reads = matches!(*call.method(), Method::GET | Method::HEAD);

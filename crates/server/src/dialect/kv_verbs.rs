@@ -199,7 +199,7 @@ fn items(json: &mut Json<'_>) -> Result<Items, SyntaxError> {
 
 async fn route(call: &mut Call<'_>, body: Body) -> DialectReply {
     let path = call.path();
-    let bare = path.strip_suffix('/').unwrap_or(path);
+    let bare = path.trim_suffix('/');
     let mut segments = bare.split('/').skip(1);
     let first = segments.next().unwrap_or_default();
     let verb = segments.next();

@@ -152,7 +152,7 @@ impl RespFrontend {
 /// Classifies a new connection by its first bytes. Only a `PING`, as from a health probe, is recognized. Most other
 /// clients begin with a handshake, which says nothing about their work.
 fn inspect(input: &[u8]) -> FirstRequest {
-    let name = input.strip_prefix(b"*1\r\n$4\r\n").unwrap_or(input);
+    let name = input.trim_prefix(b"*1\r\n$4\r\n");
     FirstRequest {
         class: Class::named("redis"),
         is_urgent: name.trim_ascii_end().eq_ignore_ascii_case(b"ping"),

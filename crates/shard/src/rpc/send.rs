@@ -330,7 +330,7 @@ impl Rpc {
                 Err(TransportError::Unreachable(cause)) => {
                     // Some errors of the transport already start with the node's name. Do not repeat it.
                     let node = format!("node {} at {}: ", peer.node, peer.address);
-                    let cause = cause.strip_prefix(&node).unwrap_or(&cause);
+                    let cause = cause.trim_prefix(&node);
                     (None, Err(not_served(format!("{node}{cause}"))))
                 }
                 Err(error) => (None, Err(unknown(&error))),

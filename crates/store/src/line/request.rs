@@ -46,7 +46,7 @@ impl Class {
 
     /// The class of requests with this name and a `size` within the same power of two, in entries, keys or bytes.
     pub const fn sized(name: &'static str, size: u64) -> Self {
-        let magnitude = u64::BITS - size.leading_zeros();
+        let magnitude = size.bit_width();
         Self { name, magnitude }
     }
 }

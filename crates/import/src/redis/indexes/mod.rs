@@ -86,7 +86,7 @@ fn may_have_indexes(node: &mut Node, error: &str) -> Result<bool> {
         return Ok(false);
     }
     let modules = word(&node.call(&["INFO", "modules"])?);
-    let modules = Info(String::from_utf8_lossy(&modules).into_owned());
+    let modules = Info(String::from_utf8_lossy_owned(modules));
     Ok(modules.number("search_number_of_indexes") != Some(0))
 }
 

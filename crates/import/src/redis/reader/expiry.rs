@@ -25,7 +25,7 @@ fn time_ms(reply: Option<Reply>) -> Option<u64> {
             Some(seconds * MS_PER_SECOND + micros / MICROS_PER_MS)
         }
         Reply::Text(text) => {
-            let info = Info(String::from_utf8_lossy(&text).into_owned());
+            let info = Info(String::from_utf8_lossy_owned(text));
             Some(info.number("server_time_usec")? / MICROS_PER_MS)
         }
         _ => None,

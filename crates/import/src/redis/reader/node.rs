@@ -124,7 +124,7 @@ fn is_about_key(error: &str) -> bool {
 
 fn info_of(reply: Reply) -> Option<Info> {
     match reply {
-        Reply::Text(text) => Some(Info(String::from_utf8_lossy(&text).into_owned())),
+        Reply::Text(text) => Some(Info(String::from_utf8_lossy_owned(text))),
         _ => None,
     }
 }

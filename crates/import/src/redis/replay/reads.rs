@@ -191,7 +191,7 @@ impl DocumentReader {
         let Reply::Text(info) = node.call(&["INFO", "replication"])? else {
             return Err(Failure::refused("the source refused INFO").advise(PERMISSIONS));
         };
-        let info = Info(String::from_utf8_lossy(&info).into_owned());
+        let info = Info(String::from_utf8_lossy_owned(info));
         found.offset = info.offset_in(&self.replication_id).ok_or_else(|| {
             let message = format!("the source {} has begun another history", node.address());
             Failure::new(Cause::Unreachable, message)

@@ -65,7 +65,7 @@ fn read_number(bytes: &[u8]) -> u64 {
 }
 
 fn width_of(number: u64) -> usize {
-    (u64::BITS - number.leading_zeros()).div_ceil(8) as usize
+    number.bit_width().div_ceil(8) as usize
 }
 
 impl Node {
