@@ -4,7 +4,8 @@ use std::process::Command;
 use std::{env, fs};
 
 use crate::{
-    RELEASE_STRIP, Result, build_tool, cargo_command, file_error, root, run, take_flag, target,
+    ALLOW_UNSTABLE_FLAGS, RELEASE_STRIP, Result, build_tool, cargo_command, file_error, root, run,
+    take_flag, target,
 };
 
 /// The compiler flags that cargo-fuzz uses.
@@ -45,10 +46,11 @@ fn libfuzzer(args: &[&str]) -> Result {
     let dir = target("libfuzzer");
     run(
         "build",
-        cargo_command("+nightly build --release --locked --package firn-fuzz --features libfuzzer")
+        cargo_command("build --release --locked --package firn-fuzz --features libfuzzer")
             .args(["--bin", name, "--target", &host])
             .env("CARGO_TARGET_DIR", &dir)
             .env(RELEASE_STRIP, "false")
+            .env(ALLOW_UNSTABLE_FLAGS, "1")
             .env("RUSTFLAGS", LIBFUZZER_FLAGS),
     )?;
     let corpus = dir.join("corpus").join(name);

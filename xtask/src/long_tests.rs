@@ -325,9 +325,10 @@ pub(crate) fn sanitize(args: &[&str]) -> Result {
     let host = format!("{}-unknown-linux-gnu", env::consts::ARCH);
     run(
         "sanitize",
-        long_command("+nightly test --lib --package firn-io --package firn-engine")
+        long_command("test --lib --package firn-io --package firn-engine")
             .args(["--target", &host])
             .args(args)
+            .env(crate::ALLOW_UNSTABLE_FLAGS, "1")
             .env("RUSTFLAGS", "-Zsanitizer=address")
             .env("CARGO_TARGET_DIR", target("sanitize")),
     )

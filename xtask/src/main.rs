@@ -118,9 +118,8 @@ Long test runs:
                   Fuzz the decoders. `fuzz list` names the targets, `fuzz TARGET FILE` replays one
                   input, and `fuzz seeds` regenerates the seed corpus
   fuzz TARGET --libfuzzer [--seconds S]
-                  Fuzz with coverage guidance (needs a nightly toolchain and a C++ compiler)
-  sanitize [ARGS] Run the unit tests of firn-io and firn-engine under AddressSanitizer (needs a
-                  nightly toolchain)
+                  Fuzz with coverage guidance (needs a C++ compiler)
+  sanitize [ARGS] Run the unit tests of firn-io and firn-engine under AddressSanitizer
 
   The commands from crash to redis take --binary FILE, the `firn` that they start, and --skip TEST.
   They and fuzz take --release, whose build pays off only for runs far longer than the default.
@@ -198,6 +197,9 @@ type Result<T = ()> = std::result::Result<T, String>;
 
 /// The backtrace of a failed test needs the symbols that `--release` strips.
 const RELEASE_STRIP: &str = "CARGO_PROFILE_RELEASE_STRIP";
+
+/// Lets a stable compiler accept `-Zsanitizer`. It ships the sanitizers' runtimes, so no second toolchain is needed.
+const ALLOW_UNSTABLE_FLAGS: &str = "RUSTC_BOOTSTRAP";
 
 type Task = fn(&[&str]) -> Result;
 
@@ -370,7 +372,7 @@ fn lock(name: &str) -> Result<fs::File> {
     Ok(file)
 }
 
-/// A cargo command with the space-separated `args`. Runs the rustup proxy, so `+nightly` works.
+/// A cargo command with the space-separated `args`.
 fn cargo_command(args: &str) -> Command {
     let mut command = Command::new("cargo");
     command.args(args.split_whitespace());

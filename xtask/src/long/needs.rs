@@ -11,7 +11,6 @@ pub(super) enum Need {
     Root,
     /// The right to run `tests/isolated.sh`.
     Namespace,
-    Nightly,
     /// The commits of the earlier releases.
     History,
     ArmTarget,
@@ -43,10 +42,6 @@ impl Need {
             Self::Namespace => (
                 stdout(&mut isolated(&Command::new("true"))).is_ok(),
                 "`unshare`, `ip` and the right to create a network namespace".into(),
-            ),
-            Self::Nightly => (
-                output("rustup", "toolchain list").contains("nightly"),
-                "a nightly toolchain".into(),
             ),
             Self::History => (
                 output("git", "rev-parse --is-shallow-repository") == "false",

@@ -58,7 +58,7 @@ pub(super) const CHECKS: &[Check] = &[
     compute("sim-regressions", "xtask sim --regressions crates/sim/tests/regressions.txt").sizes("--debug", ""),
     compute("planted", "xtask sim --planted").sizes("--debug", ""),
     compute("semver", "xtask compat --only api").needs(&[History]),
-    compute("sanitize", "xtask sanitize").only_in_full(OWN_BUILD).needs(&[Nightly]),
+    compute("sanitize", "xtask sanitize").only_in_full(OWN_BUILD),
     compute("advisories", "xtask advisories").needs(&[Internet("GitHub")]),
     compute("sim-long", "xtask sim --long").only_in_full(SHORTER_IN_CI),
     compute("shard-model", "xtask shard-model").only_in_full(SHORTER_IN_CI),
