@@ -34,15 +34,18 @@ jobs:
     timeout-minutes: 360
     steps:
       # The earlier releases are built from the history.
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      # The runner has Python, Node.js, Maven, a JDK and the .NET SDK.
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
+      # The runner has Python, Maven, a JDK and the .NET SDK.
+      - uses: actions/setup-go@v7
         with:
           go-version: stable
           cache: false

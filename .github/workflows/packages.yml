@@ -17,7 +17,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       # A build on Debian 12 needs glibc 2.34, the most that packaging accepts. One on the runner would need 2.39.
@@ -30,14 +30,14 @@ jobs:
         run: cargo build --profile dist --locked --package firn
       # xtask installs the oldest glibc with micromamba.
       - if: runner.os == 'Linux'
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: cargo xtask test-packages target/dist/firn
       - run: cargo xtask release packages target/dist/firn
         env:
           DEB_MAINTAINER: ${{ vars.DEB_MAINTAINER }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ matrix.runner }}
           path: target/release-files
