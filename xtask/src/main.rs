@@ -30,7 +30,8 @@ mod redis;
 mod release;
 mod steps;
 mod test_times;
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod time_limit;
 mod tools;
 
