@@ -10,11 +10,12 @@ use crate::{
     target, tools,
 };
 
-const PREVIOUS_RELEASE: &str = "d9f3b6d7";
+const PREVIOUS_RELEASE: &str = "6e2f328a";
 
 /// Each release's flag, its variable in `tests/it/upgrade/releases.rs`, and its commit.
-const RELEASES: [(&str, &str, &str); 7] = [
+const RELEASES: [(&str, &str, &str); 8] = [
     ("--old", "FIRN_PREVIOUS_RELEASE", PREVIOUS_RELEASE),
+    ("--seventh", "FIRN_SEVENTH_RELEASE", "d9f3b6d7"),
     ("--sixth", "FIRN_SIXTH_RELEASE", "6a604d8a"),
     ("--fifth", "FIRN_FIFTH_RELEASE", "4d1be250"),
     ("--fourth", "FIRN_FOURTH_RELEASE", "9cb12102"),

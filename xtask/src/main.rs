@@ -60,8 +60,8 @@ Checks:
                   `test mistakes::` selects the tests with that in their name
   lint            Check the workflows, the chart, and the Python and shell files (part of `check`)
   advisories      Check the dependencies for security advisories (needs access to GitHub)
-  compat [--old FILE] [--sixth FILE] [--fifth FILE] [--fourth FILE] [--third FILE] [--second FILE]
-         [--first FILE] [--only releases|cluster|api] [--short]
+  compat [--old FILE] [--seventh FILE] [--sixth FILE] [--fifth FILE] [--fourth FILE] [--third FILE]
+         [--second FILE] [--first FILE] [--only releases|cluster|api] [--short]
                   Test upgrades from earlier releases, and compare the public Rust API with the
                   previous release. Builds each release once, unless you pass its binary (--old is
                   the previous one). --short tests only the previous one

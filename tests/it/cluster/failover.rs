@@ -910,6 +910,12 @@ mod compat {
 
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
+    fn rolling_upgrade_from_the_seventh_release() {
+        upgrade_and_roll_back(Release::Seventh);
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
     fn rolling_upgrade_from_the_sixth_release() {
         upgrade_and_roll_back(Release::Sixth);
     }

@@ -17,6 +17,8 @@ pub(crate) enum Release {
     /// Version 0.1.3, with format version 9: receipts of writes, and generations of indexes.
     Sixth,
     /// Version 0.1.4, also with format version 9.
+    Seventh,
+    /// Version 0.1.5, also with format version 9.
     Previous,
 }
 
@@ -29,7 +31,8 @@ impl Release {
             Self::Fourth => "9cb12102",
             Self::Fifth => "4d1be250",
             Self::Sixth => "6a604d8a",
-            Self::Previous => "d9f3b6d7",
+            Self::Seventh => "d9f3b6d7",
+            Self::Previous => "6e2f328a",
         }
     }
 
@@ -42,6 +45,7 @@ impl Release {
             Self::Fourth => "FIRN_FOURTH_RELEASE",
             Self::Fifth => "FIRN_FIFTH_RELEASE",
             Self::Sixth => "FIRN_SIXTH_RELEASE",
+            Self::Seventh => "FIRN_SEVENTH_RELEASE",
             Self::Previous => "FIRN_PREVIOUS_RELEASE",
         };
         let commit = self.commit();

@@ -14,7 +14,7 @@ use firn_testkit::process::{Server, TestDir, child, command_of, spawn_through};
 use firn_testkit::size::sized;
 use serde_json::json;
 
-use super::{Client, start};
+use super::{Client, start, unpack};
 use crate::upgrade::releases::Release;
 
 const SMALL: u64 = 100;
@@ -124,14 +124,6 @@ fn generate(release: Release, archive: &Path) {
     tar.arg("-czf").arg(archive).arg("--exclude=BALLAST");
     tar.args(["single", "node"]);
     child::succeed(tar.current_dir(test_dir.dir.path()));
-}
-
-fn unpack(archive: &Path) -> TestDir {
-    let test_dir = TestDir::new();
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(archive);
-    child::succeed(tar.current_dir(test_dir.dir.path()));
-    test_dir
 }
 
 /// Checks the stored collections, changes them with this build, and checks them again.

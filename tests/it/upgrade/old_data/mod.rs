@@ -9,6 +9,7 @@
 //!
 //! `UPDATE=1 cargo xtask compat` regenerates the archives. That is needed only after a change to the data below.
 
+mod capitals;
 mod collections;
 mod documents;
 mod large_values;
@@ -356,15 +357,17 @@ fn generate(release: Release, archive: &Path) {
     child::succeed(tar.current_dir(test_dir.dir.path()));
 }
 
-/// Opens everything in the archive with this build.
-fn check(release: Release, archive: &Path) {
+fn unpack(archive: &Path) -> TestDir {
     let test_dir = TestDir::new();
     let mut tar = Command::new("tar");
-    child::succeed(
-        tar.arg("-xzf")
-            .arg(archive)
-            .current_dir(test_dir.dir.path()),
-    );
+    tar.arg("-xzf").arg(archive);
+    child::succeed(tar.current_dir(test_dir.dir.path()));
+    test_dir
+}
+
+/// Opens everything in the archive with this build.
+fn check(release: Release, archive: &Path) {
+    let test_dir = unpack(archive);
     let admin = (release != Release::First).then_some(ADMIN);
     for name in ["single", "node"] {
         // The first start replays the old log. The second reads what this build made of it.
@@ -442,6 +445,12 @@ fn data_of_the_sixth_release_opens() {
 }
 
 #[test]
+#[ignore = "slow: cargo xtask test"]
+fn data_of_the_seventh_release_opens() {
+    check(Release::Seventh, &fixture(Release::Seventh));
+}
+
+#[test]
 fn data_of_the_previous_release_opens() {
     check(Release::Previous, &fixture(Release::Previous));
 }
@@ -454,6 +463,7 @@ mod compat {
     fn newly_written_data_of_each_release_opens() {
         for release in [
             Release::Previous,
+            Release::Seventh,
             Release::Sixth,
             Release::Fifth,
             Release::Fourth,
