@@ -112,6 +112,7 @@ mod leader_loss;
 mod maintenance;
 mod members;
 mod monitoring;
+mod next_voters;
 mod options;
 mod pacing;
 mod peer_repair;

@@ -95,7 +95,7 @@ fn a_removed_node_reports_its_removal() {
     ];
     // On a busy machine the leader may not have heard from the other voter recently enough.
     let mut runs = (0..100).map(|_| test_dir.run(&remove));
-    runs.find(|output| !output.stderr.contains("can be reached"))
+    runs.find(|output| !output.stderr.contains("no quorum"))
         .unwrap()
         .ok();
     nodes[2].start();

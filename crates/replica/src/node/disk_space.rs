@@ -209,6 +209,22 @@ impl Inner {
         }
     }
 
+    /// Asks a member whether its disk is full. Returns `false` if it does not answer.
+    pub(super) async fn reports_full_disk(&self, id: NodeId) -> bool {
+        if id == self.id {
+            return self.disk_space.local_limit.get() == 0;
+        }
+        // Only voters are told again when the cluster's limit changes, so a learner must not keep it.
+        let is_voter = self.status().membership.is_voter(id);
+        let limit = if is_voter {
+            self.disk_space.cluster_limit.get()
+        } else {
+            u64::MAX
+        };
+        let answer = self.ask_member(id, Request::DiskSpace(limit)).await;
+        matches!(answer, Some(Response::DiskSpace(0)))
+    }
+
     /// Records the cluster's write limit from the leader and responds with this node's own limit.
     pub(super) fn handle_space_request(&self, cluster_limit: u64) -> Response {
         // The current leader ignores a stale leader's limit.

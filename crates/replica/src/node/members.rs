@@ -1,13 +1,12 @@
-//! Membership changes: quorum safety checks, and completing a change whose leader failed midway.
+//! Membership changes, and completing a change whose leader failed midway.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use openraft::ChangeMembers;
 use openraft_rt::WatchReceiver;
-use tokio::time::sleep;
 
 use crate::error::{Error, Result};
+use crate::node::next_voters::is_majority;
 use crate::node::{Inner, PROMOTION_LAG};
 use crate::raft::config::log_id;
 use crate::raft::errors::write_error;
@@ -15,55 +14,16 @@ use crate::replicator::{MemberChange, Role};
 use crate::types::{LogId, NodeId};
 
 impl Inner {
-    /// Fails unless a majority of `voters` is reachable. Waits a while for their responses, because the leader may be
-    /// new or the machine busy.
-    pub(super) async fn check_quorum_after(&self, voters: &BTreeSet<NodeId>) -> Result<()> {
-        let mut attempts_left = 4 * (self.options.timing.election_max.as_millis() / 10).max(1);
-        let started = tokio::time::Instant::now();
-        loop {
-            let checked = self.check_quorum_contact(voters, started.elapsed());
-            attempts_left -= 1;
-            if checked.is_ok() || attempts_left == 0 {
-                return checked;
-            }
-            sleep(Duration::from_millis(10)).await;
-        }
-    }
-
-    /// Fails unless a majority of `voters` has responded within `max_age`. A short `max_age` excludes nodes that have
-    /// just died.
-    pub(super) fn check_quorum_contact(
-        &self,
-        voters: &BTreeSet<NodeId>,
-        max_age: Duration,
-    ) -> Result<()> {
-        let status = self.status();
-        let is_reachable = |id: &NodeId| {
-            *id == self.id
-                || status
-                    .last_contact
-                    .get(id)
-                    .is_some_and(|age| age.is_some_and(|age| age < max_age))
-        };
-        let reachable = voters.iter().filter(|id| is_reachable(id)).count();
-        if reachable <= voters.len() / 2 {
-            return Err(Error::InvalidArgument(format!(
-                "no quorum after this change: only {reachable} of {} voters can be reached",
-                voters.len()
-            )));
-        }
-        Ok(())
-    }
-
     /// Whether this node is the leader but has not heard from a quorum recently.
     pub(super) fn has_lost_quorum(&self) -> bool {
-        let (status, max_age) = (self.status(), self.options.timing.election_max * 2);
-        status.role == Role::Leader
-            && status
-                .membership
-                .voters
-                .iter()
-                .any(|voters| self.check_quorum_contact(voters, max_age).is_err())
+        let status = self.status();
+        let max_age = self.options.timing.election_max * 2;
+        let is_reachable = |id: &NodeId| {
+            let last_contact = status.last_contact.get(id).copied().flatten();
+            *id == self.id || last_contact.is_some_and(|age| age < max_age)
+        };
+        let mut sets = status.membership.voters.iter();
+        status.role == Role::Leader && sets.any(|voters| !is_majority(voters, is_reachable))
     }
 
     pub(super) async fn change(&self, change: MemberChange) -> Result<()> {
@@ -114,16 +74,16 @@ impl Inner {
                         )));
                     }
                 }
-                self.check_quorum_after(&voters.union(&ids).copied().collect())
-                    .await?;
+                let next = voters.union(&ids).copied().collect();
+                self.check_next_voters(&voters, &next).await?;
                 (ChangeMembers::AddVoterIds(ids), true)
             }
             MemberChange::Demote(ids) => {
                 if let Some(id) = ids.iter().find(|id| unknown(id)) {
                     return Err(Error::InvalidArgument(format!("node {id} is not a member")));
                 }
-                self.check_quorum_after(&voters.difference(&ids).copied().collect())
-                    .await?;
+                let next = voters.difference(&ids).copied().collect();
+                self.check_next_voters(&voters, &next).await?;
                 (ChangeMembers::RemoveVoters(ids), true)
             }
             MemberChange::Remove(_) | MemberChange::ForceRemove(_) => {
@@ -141,7 +101,7 @@ impl Inner {
                     return Err(Error::InvalidArgument(detail.into()));
                 }
                 if !is_forced {
-                    self.check_quorum_after(&remaining_voters).await?;
+                    self.check_next_voters(&voters, &remaining_voters).await?;
                 }
                 if remaining_voters.len() < voters.len() {
                     let removed_voters = voters.intersection(&ids).copied().collect();

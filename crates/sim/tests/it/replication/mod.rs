@@ -8,6 +8,8 @@ mod expiry;
 mod failover;
 mod format_versions;
 mod log;
+mod next_voters;
 mod round_trips;
 mod stalled_state;
+mod users;
 pub(crate) mod validation;
