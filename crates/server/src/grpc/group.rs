@@ -24,6 +24,9 @@ use crate::http::group_reply::{GroupReply, Pieces};
 use crate::http::request::Request;
 use crate::http::write_headers::refuse_headers_of_one_write;
 
+/// The memory of a call that has not started, apart from its key and value.
+const WAITING_CALL_BYTES: usize = 512;
+
 /// Serves `KV.Group`.
 pub(super) async fn call(frontend: Arc<RequestHandler>, call: BufferedCall<'_>) -> Reply {
     if let Err(error) = refuse_headers_of_one_write(&call.parts.headers) {
@@ -49,7 +52,11 @@ impl ResponseStream for Responses {
         let consistency = kv::consistency(request.consistency)?;
         // Reserve memory again for the calls. The request's own reservation ends when the reply begins, but calls may
         // run longer.
-        let reservation = store.budget().reserve_body(request.encoded_len())?;
+        let for_body = store.budget().reserve_body(request.encoded_len())?;
+        let for_calls = store
+            .budget()
+            .reserve_buffer(request.calls.len() * WAITING_CALL_BYTES)?;
+        let reservation = (for_body, for_calls);
         let calls = request.calls.into_iter();
         let calls = calls.map(|call| translate(service, call).map_err(|error| error.at(0)));
         let group = Group {

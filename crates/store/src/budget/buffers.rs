@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | large buffers that a connection keeps for speed | 1/4 | it uses small ones |
 //! | the parsed items of large requests | 1/2 | one request proceeds, and the others wait |
+//! | the calls of a group that run side by side | 1/2 | they run one after the other |
 //! | medium replies, streamed ranges, stalled clients | 3/4 | they use the main budget, until it is half full |
 //! | replies to writes that fit nowhere else | completely | such writes are refused before they run |
 
@@ -60,6 +61,11 @@ impl Budget {
     /// The right of a connection to keep large buffers, if there is room.
     pub fn try_large_buffers(&self) -> Option<OwnedSemaphorePermit> {
         self.take_buffer(LARGE_BUFFERS_BYTES, 1)
+    }
+
+    /// Reserves memory that lets a request do more at once, but that it can do without.
+    pub fn try_reserve_for_speed(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        self.take_buffer(bytes, 2)
     }
 
     /// Reserves a buffer that may have to wait for a client. Returns `None` for a small one.

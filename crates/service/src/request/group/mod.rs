@@ -6,7 +6,8 @@
 //! **The technique** is *request coalescing*. Each call of a group means what a batch of that one operation means, and
 //! has its own outcome. Calls only share work where nobody can tell: the gets of one shard share a read barrier
 //! (`reads`), and its unconditional puts and deletes share a log entry (`writes`). Any other call, and any call that
-//! meets a complication there, takes the ordinary way of [`Service::apply`] or [`Service::get_content`].
+//! meets a complication there, takes the ordinary way of [`Service::apply`] or [`Service::get_content`]. `outcomes`
+//! limits how many of those run at once.
 //!
 //! For example, a group has `put a`, `put b`, `put c if_absent`, `get d` and `get e`, and `e` is not in memory:
 //!
@@ -25,6 +26,7 @@
 //! 4. **A call does not wait for a transaction or for a shard that is down,** because it would keep the connection of
 //!    the whole group. It is refused, and can be sent again.
 
+mod outcomes;
 mod reads;
 mod step;
 mod writes;
@@ -40,7 +42,8 @@ use firn_replica::shard::ShardId;
 use firn_store::access::rate_limit::Client;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, RETRY_SOON_MS, Result};
-pub use step::{Answer, Call, MAX_VALUE_BYTES, Outcome, Outcomes};
+pub use outcomes::Outcomes;
+pub use step::{Answer, Call, MAX_VALUE_BYTES, Outcome};
 
 use crate::request::group::step::{Part, Progress};
 use crate::service::Service;
@@ -144,7 +147,7 @@ impl Service {
                 }
             }
         }
-        Outcomes::new(progress, demand)
+        Outcomes::new(progress, self.store().budget().clone(), demand)
     }
 
     fn admit_call(

@@ -11,7 +11,7 @@ use firn_store::error::{Error, Result};
 use firn_store::limits;
 
 use crate::request::group::step::{
-    Answer, MAX_VALUE_BYTES, Part, Progress, check_value, too_large,
+    Answer, MAX_VALUE_BYTES, Outcome, Part, Progress, check_value, too_large,
 };
 
 const NAME: &str = "get";
@@ -73,7 +73,10 @@ fn read_first(
                     progress.finish(index, NAME, answer_of(key, Ok(Some(found))))
                 }
                 QuickRead::TooLarge(bytes) => progress.finish(index, NAME, Err(too_large(bytes))),
-                QuickRead::Unknown => progress.then(alone(part.clone(), index, key, consistency)),
+                QuickRead::Unknown => {
+                    let part = part.clone();
+                    progress.then_alone(move || alone(part, index, key, consistency));
+                }
             }
         }
         if !rest.is_empty() {
@@ -110,7 +113,7 @@ fn answer_of(key: Bytes, found: Result<Option<Content>>) -> Result<Answer> {
     })
 }
 
-async fn alone(part: Part, index: usize, key: Bytes, consistency: Consistency) -> Progress {
+async fn alone(part: Part, index: usize, key: Bytes, consistency: Consistency) -> Outcome {
     let get = part
         .service
         .get_content(&part.namespace, key.clone(), consistency);
@@ -119,7 +122,9 @@ async fn alone(part: Part, index: usize, key: Bytes, consistency: Consistency) -
         found = get => found,
         error = part.shard_failure() => Err(error),
     };
-    let mut progress = Progress::default();
-    progress.finish(index, NAME, answer_of(key, found));
-    progress
+    Outcome {
+        index,
+        name: NAME,
+        result: answer_of(key, found),
+    }
 }

@@ -1,8 +1,6 @@
 //! The steps of a group, which run concurrently. A step ends with outcomes, with further steps, or with both.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
 
 use bytes::Bytes;
 use firn_api::code::Code;
@@ -10,11 +8,8 @@ use firn_kv::batch::{Action, Op};
 use firn_kv::view::content::Content;
 use firn_replica::shard::ShardId;
 use firn_replica::transport::BoxFuture;
-use firn_shard::scan::quick::MAX_FOUND_BYTES;
 use firn_store::error::{Error, Result};
 use firn_store::idempotency::IdempotencyKey;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 
 use crate::service::Service;
@@ -53,7 +48,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn found_bytes(&self) -> usize {
+    pub(super) fn found_bytes(&self) -> usize {
         let found = self
             .result
             .as_ref()
@@ -91,9 +86,13 @@ pub(super) fn too_large(bytes: u64) -> Error {
 /// The result of a step: the calls that it has finished, and the steps that must follow.
 #[derive(Default)]
 pub(super) struct Progress {
-    finished: Vec<Outcome>,
-    next: Vec<BoxFuture<'static, Self>>,
+    pub(super) finished: Vec<Outcome>,
+    pub(super) next: Vec<BoxFuture<'static, Self>>,
+    pub(super) lone_calls: Vec<LoneCall>,
 }
+
+/// Starts a call that shares no work with others. Its future is large, so it is made only when the call may run.
+pub(super) type LoneCall = Box<dyn FnOnce() -> BoxFuture<'static, Outcome> + Send>;
 
 impl Progress {
     pub(super) fn finish(&mut self, index: usize, name: &'static str, result: Result<Answer>) {
@@ -107,6 +106,13 @@ impl Progress {
     pub(super) fn then(&mut self, step: impl Future<Output = Self> + Send + 'static) {
         self.next.push(Box::pin(step));
     }
+
+    pub(super) fn then_alone<F>(&mut self, start: impl FnOnce() -> F + Send + 'static)
+    where
+        F: Future<Output = Outcome> + Send + 'static,
+    {
+        self.lone_calls.push(Box::new(|| Box::pin(start())));
+    }
 }
 
 /// The destination of a group's calls that have the same namespace and shard.
@@ -116,7 +122,7 @@ pub(super) struct Part {
     pub(super) namespace: Arc<str>,
     /// The shard that probably owns their keys. `None` for this node's shard.
     pub(super) other_shard: Option<ShardId>,
-    /// See [`Outcomes::demand`].
+    /// See [`Outcomes::demand`](super::Outcomes::demand).
     pub(super) demand: Arc<Notify>,
 }
 
@@ -136,65 +142,5 @@ impl Part {
         };
         let router = &self.service.shards().router;
         router.wait_until_unresponsive(shard).await
-    }
-}
-
-/// The running calls of a group. Dropping this value cancels them, like a client's disconnect.
-pub struct Outcomes {
-    finished: Vec<Outcome>,
-    steps: FuturesUnordered<BoxFuture<'static, Progress>>,
-    demand: Arc<Notify>,
-}
-
-impl std::fmt::Debug for Outcomes {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Outcomes").finish_non_exhaustive()
-    }
-}
-
-impl Outcomes {
-    pub(super) fn new(progress: Progress, demand: Arc<Notify>) -> Self {
-        Self {
-            finished: progress.finished,
-            steps: progress.next.into_iter().collect(),
-            demand,
-        }
-    }
-
-    /// The signal for flow control. Call `notify_one` on it whenever all outcomes so far have been sent to the client.
-    /// After gets have returned many bytes, further gets wait for that signal, so that replies do not pile up in
-    /// memory.
-    pub fn demand(&self) -> Arc<Notify> {
-        Arc::clone(&self.demand)
-    }
-
-    /// Whether all outcomes have been taken.
-    pub fn is_done(&self) -> bool {
-        self.finished.is_empty() && self.steps.is_empty()
-    }
-
-    /// Waits for an outcome, and returns those that are known by then. The result is empty only after the last.
-    ///
-    /// It returns early once they hold many bytes, so that the caller can count that memory before more is read.
-    pub async fn next(&mut self) -> Vec<Outcome> {
-        poll_fn(|cx| {
-            let mut found_bytes = 0;
-            while found_bytes < MAX_FOUND_BYTES
-                && let Poll::Ready(Some(mut progress)) = self.steps.poll_next_unpin(cx)
-            {
-                found_bytes += progress
-                    .finished
-                    .iter()
-                    .map(Outcome::found_bytes)
-                    .sum::<usize>();
-                self.finished.append(&mut progress.finished);
-                self.steps.extend(progress.next);
-            }
-            if self.finished.is_empty() && !self.steps.is_empty() {
-                return Poll::Pending;
-            }
-            Poll::Ready(std::mem::take(&mut self.finished))
-        })
-        .await
     }
 }

@@ -15,7 +15,7 @@ use firn_store::error::{Error, Result};
 use crate::precedence::with_max_wait;
 use crate::request::batch::BatchWritten;
 use crate::request::group::step::{
-    Answer, Call, MAX_VALUE_BYTES, Part, Progress, check_value, name_of,
+    Answer, Call, MAX_VALUE_BYTES, Outcome, Part, Progress, check_value, name_of,
 };
 
 /// Errors after which a shared batch has written nothing, and which a single write may have caused. Each write is then
@@ -71,7 +71,8 @@ pub(super) async fn together(
         if may_share(&call) {
             shared.push((index, call));
         } else {
-            progress.then(alone(part.clone(), index, call, durability));
+            let part = part.clone();
+            progress.then_alone(move || alone(part, index, call, durability));
         }
     }
     if !shared.is_empty() {
@@ -95,7 +96,8 @@ async fn in_one_batch(part: Part, calls: Vec<(usize, Call)>, durability: Durabil
                 found: None,
             }),
             Err(error) if ERRORS_OF_ONE.contains(&error.code) => {
-                progress.then(alone(part.clone(), index, call, durability));
+                let part = part.clone();
+                progress.then_alone(move || alone(part, index, call, durability));
                 continue;
             }
             Err(error) => Err(error.clone()),
@@ -105,7 +107,7 @@ async fn in_one_batch(part: Part, calls: Vec<(usize, Call)>, durability: Durabil
     progress
 }
 
-async fn alone(part: Part, index: usize, call: Call, durability: Durability) -> Progress {
+async fn alone(part: Part, index: usize, call: Call, durability: Durability) -> Outcome {
     let name = name_of(&call.op);
     let writes = call.op.action.writes();
     let is_repeatable = call.idempotency_key.is_some();
@@ -125,9 +127,11 @@ async fn alone(part: Part, index: usize, call: Call, durability: Durability) -> 
     {
         result = Err(too_large);
     }
-    let mut progress = Progress::default();
-    progress.finish(index, name, result);
-    progress
+    Outcome {
+        index,
+        name,
+        result,
+    }
 }
 
 /// Waits for `write`, but gives up with an unknown outcome if its shard goes down. A write without an idempotency key
