@@ -555,6 +555,7 @@ impl Session {
         {
             *row = sub;
         }
+        let is_first_run = !self.current.admitted;
         self.admit(*row, args)?;
         let Some(command) = self.table.rows.get(usize::from(*row)) else {
             self.fail_queue();
@@ -578,6 +579,10 @@ impl Session {
         if self.multi.executed.is_some() || self.current.waiting.is_some() {
             // The command has already been submitted. Skip the checks, which could replace its replies with an error.
             return self.execute(*row, args);
+        }
+        if self.is_node && (self.current.wait_result.is_some() || !self.store().has_recent_users())
+        {
+            self.confirm_users(command, args, is_first_run)?;
         }
         if !self.may_run(*row) && !self.asks_for_database_count(command, args) {
             let refused = self.refuse_command(*row);

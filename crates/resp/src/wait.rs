@@ -60,6 +60,8 @@ impl fmt::Debug for Lookup {
 pub(crate) enum WaitResult {
     /// The user of the credentials of `AUTH` or `HELLO`.
     Login(Result<Caller, Error>),
+    /// The node has tried to confirm its users.
+    Users(Result<(), Error>),
     /// The other nodes' answers to a question.
     Nodes(Vec<Bytes>),
     /// The keys of a `WATCH`, from the shards that own them.

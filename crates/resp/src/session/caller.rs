@@ -7,7 +7,7 @@ use firn_service::line::{record_user, user_id};
 use firn_service::redis::spec::DIAGNOSTICS;
 
 use crate::auth::{log_in_by_certificate, may_use, may_use_all};
-use crate::command::{Command, allowed_for, allowed_on_sentinel};
+use crate::command::{Command, CommandHandler, allowed_for, allowed_on_sentinel};
 use crate::parse::Args;
 use crate::session::{CommandError, Session, command_error, command_error_with};
 use crate::tracking::options::TrackingOptions;
@@ -104,6 +104,40 @@ impl Session {
             self.refresh_caller();
         }
         self.login.revoked.is_none()
+    }
+
+    /// Makes a command that needs the leader wait until this node has confirmed its users. When the command runs again,
+    /// the connection has its current permissions, or has been revoked.
+    #[cold]
+    pub(super) fn confirm_users(
+        &mut self,
+        command: &Command,
+        args: Args<'_>,
+        is_first_run: bool,
+    ) -> SessionResult {
+        let is_own = |result: &mut WaitResult| matches!(result, WaitResult::Users(_));
+        if let Some(WaitResult::Users(Err(error))) = self.current.wait_result.take_if(is_own) {
+            match command.name {
+                "exec" => self.discard_transaction(),
+                _ => self.fail_queue(),
+            }
+            return Err(error.into());
+        }
+        let (is_stale, _) = self.read_point();
+        let needs_leader = |command: &Command, _: Args<'_>| {
+            let is_data = matches!(command.run, CommandHandler::Data(_));
+            is_data && (command.flags.writes || !is_stale)
+        };
+        let is_needed = is_first_run
+            && self.service().caller().login().is_some()
+            && !self.store().has_recent_users()
+            && self.runs_any(command, args, needs_leader);
+        if !is_needed {
+            return Ok(());
+        }
+        let core = self.shared.core.clone();
+        let confirmed = async move { WaitResult::Users(core.store().confirm_users().await) };
+        Err(Stop::look_up(confirmed))
     }
 
     /// Whether the client still has to authenticate.

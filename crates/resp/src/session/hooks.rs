@@ -25,7 +25,7 @@ impl Session {
     }
 
     /// Whether `is_match` holds for a command that would run now: the command itself, or for `EXEC` a queued one.
-    fn runs_any(
+    pub(super) fn runs_any(
         &self,
         command: &Command,
         args: Args<'_>,

@@ -49,6 +49,10 @@ pub(super) async fn ask_leader<T: DeserializeOwned>(
     shard: Option<ShardId>,
     call: AdminCall,
 ) -> Result<T> {
+    if !matches!(call, AdminCall::Describe | AdminCall::Health) {
+        let service = &frontend.service;
+        service.store().confirm_login(service.caller()).await?;
+    }
     let answer = cluster(frontend)?
         .administer(&frontend.core, shard, call)
         .await?;
@@ -111,6 +115,8 @@ pub(crate) async fn admit(
     if let Some(greeting) = greeting.and_then(|greeting| greeting.to_str().ok()) {
         Box::pin(cluster.check_joiner_address(&member.address, greeting)).await?;
     }
+    let service = &frontend.service;
+    service.store().confirm_login(service.caller()).await?;
     let node = cluster.admit(member, request.node).await?;
     let cluster = cluster.identity().cluster.to_string();
     Ok(json(StatusCode::CREATED, &JoinReply { cluster, node }))

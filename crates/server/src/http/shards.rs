@@ -72,6 +72,9 @@ pub(crate) async fn answer(
     let namespace = params.text("ns")?.unwrap_or(DEFAULT_NAMESPACE);
     let shards = service.shards();
     let caller = service.caller();
+    if !parts.method.is_safe() {
+        service.store().confirm_login(caller).await?;
+    }
     Ok(match route {
         ShardRoute::Status => {
             let mut status = shards.admin.shard_status(caller).await?;

@@ -429,7 +429,8 @@ async fn start_node_tasks(
 
 /// Loads the users and, on a cluster node, polls for changes.
 async fn load_users(core: &Core, config: &Config, tasks: &TaskHealth) -> Result<(), ServeError> {
-    /// Polling interval, which bounds the delay before a change made on another node applies here.
+    /// Polling interval, which bounds the delay before a change made on another node applies here. It is half of the
+    /// lease on the users, so that requests need not renew that.
     const POLL_INTERVAL: Duration = Duration::from_millis(500);
     async fn refresh_users(core: &Core) -> firn_service::error::Result<bool> {
         let users = core.clone();
@@ -438,7 +439,7 @@ async fn load_users(core: &Core, config: &Config, tasks: &TaskHealth) -> Result<
             .await
     }
     let mut needs_administrator = config.needs_admin_secret();
-    // A restarted node uses its stored users until it has caught up. A new node has none yet.
+    // A restarted node has its stored users for the requests that need no leader. A new node has none yet.
     if core.store().has_state()
         && let Err(error) = refresh_users(core).await
         && !core.store().is_node()
@@ -468,7 +469,13 @@ async fn load_users(core: &Core, config: &Config, tasks: &TaskHealth) -> Result<
                 continue;
             }
             record_run(&task, &core, &refresh_users(&core).await);
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let renew_lease = async {
+                if core.store().has_replicated_users() {
+                    // If this fails, the requests that need the lease try again, and report the error.
+                    let _ = tokio::time::timeout(POLL_INTERVAL, core.store().confirm_users()).await;
+                }
+            };
+            tokio::join!(renew_lease, tokio::time::sleep(POLL_INTERVAL));
         }
     });
     Ok(())

@@ -128,6 +128,9 @@ impl Service {
     ) -> Result<Option<Content>> {
         limits::key(self.store().limits(), &key)?;
         self.store()
+            .confirm_reader(self.caller(), consistency)
+            .await?;
+        self.store()
             .scope_of(self.caller(), namespace)?
             .need(Right::Read, &key)?;
         if !self.store().is_sharded() {
@@ -167,6 +170,9 @@ impl Service {
         keys: Vec<Vec<u8>>,
         consistency: Consistency,
     ) -> Result<Vec<(Vec<u8>, Option<Content>)>> {
+        self.store()
+            .confirm_reader(self.caller(), consistency)
+            .await?;
         self.check_multi_get(namespace, &keys)?;
         let keys = Arc::new(keys);
         let entries = 'read: {

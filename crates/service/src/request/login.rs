@@ -37,6 +37,17 @@ fn invalid_credentials() -> Error {
     )
 }
 
+fn unconfirmed(cause: &Error) -> Error {
+    let detail = format!(
+        "this node does not know the user name, password or token, and cannot ask whether it is new: {}",
+        cause.detail
+    );
+    Error {
+        retry_after_ms: Some(RETRY_LATER_MS),
+        ..Error::new(Code::NoLeader, detail)
+    }
+}
+
 /// A name and a password, and the address that sent them.
 #[derive(Clone)]
 struct Attempt {
@@ -63,7 +74,7 @@ impl Core {
     ///
     /// # Errors
     /// Unauthenticated, with the same text for every cause. Rate limited, if too many failed attempts for the same name
-    /// from the same address are waiting.
+    /// from the same address are waiting. No leader, if a node cannot tell whether unknown credentials are new.
     pub async fn login(&self, from: &Client, credentials: &Credentials) -> Result<Caller> {
         let attempt = match credentials {
             Credentials::Password { user, .. } if check_name(user).is_err() => {
@@ -87,16 +98,29 @@ impl Core {
             return Ok(caller);
         }
         let started_at = self.store().clock().monotonic();
-        self.refresh_for_login().await;
-        let caller = match (without_hashing(), &attempt) {
-            (None, Some(attempt)) => self.by_password(attempt).await?,
-            (caller, _) => caller,
+        // Pick up a user that was just created on another node. After an error, the users that were loaded last stay.
+        let _ = self.store().reload_users().await;
+        let access = self.store().access();
+        let check = async || match (without_hashing(), &attempt) {
+            (None, Some(attempt)) => self.by_password(attempt).await,
+            (caller, _) => Ok(caller),
         };
+        let generation = access.generation();
+        let mut caller = check().await?;
+        let mut refusal = invalid_credentials();
+        // Clients take a refusal as final, but this node may not have replicated the credential yet.
+        if caller.is_none() && self.store().is_node() && !access.is_from_file() {
+            if let Err(error) = self.store().confirm_users().await {
+                refusal = unconfirmed(&error);
+            }
+            if access.generation() != generation {
+                caller = check().await?;
+            }
+        }
         if let Some(caller) = caller {
             tracing::info!(target: "audit", %from, user = caller.name(), "login");
             return Ok(caller);
         }
-        let access = self.store().access();
         let now = self.store().clock().monotonic();
         let pause = access.failures.backoff(&[from], now);
         access.failures.record(&[from], now);
@@ -111,19 +135,7 @@ impl Core {
         if attempt.is_some() && !pause.is_zero() {
             tokio::time::sleep(pause.saturating_sub(now.saturating_sub(started_at))).await;
         }
-        Err(invalid_credentials())
-    }
-
-    /// Picks up a user that was just created on another node. All logins together use one blocking thread for this.
-    async fn refresh_for_login(&self) {
-        let permit = self.store().access().refresh_queue.enter(()).await;
-        let core = self.clone();
-        let refresh = move || {
-            let _permit = permit;
-            core.store().refresh_access()
-        };
-        // After an error the users that were loaded last stay in force.
-        let _ = self.store().blocking(refresh).await;
+        Err(refusal)
     }
 
     /// A token may also be given as the password of its user, or of `default`.

@@ -21,6 +21,7 @@ impl Service {
     /// The server is shutting down, or the cluster has no leader.
     pub fn namespaces(&self) -> BoxFuture<'_, Result<Vec<NamespaceBody>>> {
         Box::pin(async move {
+            self.store().confirm_login(self.caller()).await?;
             self.store()
                 .backend
                 .scan_barrier(Consistency::Linearizable)
@@ -92,6 +93,7 @@ impl Service {
                     "a namespace name cannot contain control characters: found {c} at offset {at}"
                 )));
             }
+            self.store().confirm_login(self.caller()).await?;
             self.caller().scope(name).need_admin()?;
             self.inner.namespaces.create_in_store(name).await
         })
@@ -104,6 +106,7 @@ impl Service {
     pub fn drop_namespace<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.store().check_name(name)?;
+            self.store().confirm_login(self.caller()).await?;
             self.caller().scope(name).need_admin()?;
             self.require_command("flushdb")?;
             if !self.store().is_sharded() {

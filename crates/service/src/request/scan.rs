@@ -21,6 +21,7 @@ impl Service {
     /// The caller may read no key of it; namespace not found; a shard of it is down; too many snapshots.
     pub fn create_snapshot<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move {
+            self.store().confirm_login(self.caller()).await?;
             let scope = self.store().scope_of(self.caller(), namespace)?;
             let any_readable = scope.prefixes(Right::Read).pop().unwrap_or_default();
             scope.need(Right::Read, &any_readable)?;
@@ -40,6 +41,9 @@ impl Service {
     /// # Errors
     /// Limits, a bad cursor, namespace not found, corruption, I/O.
     pub async fn page<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
+        self.store()
+            .confirm_reader(self.caller(), query.consistency)
+            .await?;
         self.inner
             .range_reader
             .page(self.caller(), query, sink)
@@ -51,6 +55,9 @@ impl Service {
     /// # Errors
     /// As [`Service::page`].
     pub async fn stream<S: Sink>(&self, query: RangeQuery, sink: S) -> Result<RangeScan<S>> {
+        self.store()
+            .confirm_reader(self.caller(), query.consistency)
+            .await?;
         self.inner
             .range_reader
             .stream(self.caller(), query, sink)

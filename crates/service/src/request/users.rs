@@ -42,6 +42,7 @@ impl Service {
     /// Permission denied, I/O; on a node of a cluster: no leader.
     pub fn users(&self) -> BoxFuture<'_, Result<UserSet>> {
         Box::pin(async move {
+            self.store().confirm_login(self.caller()).await?;
             self.caller().require_global(Right::Admin)?;
             let access = self.store().access();
             if access.is_from_file() {

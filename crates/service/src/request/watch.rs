@@ -600,6 +600,7 @@ impl Service {
         if let Some(name) = &query.namespace {
             self.store().check_name(name)?;
         }
+        self.store().confirm_login(self.caller()).await?;
         let permit = Permit {
             caller: self.caller().clone(),
             namespace: query.namespace.clone(),

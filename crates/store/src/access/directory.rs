@@ -185,6 +185,10 @@ pub struct Access {
     generation: AtomicU64,
     /// Version of the stored users that are in effect.
     pub(crate) loaded: AtomicU64,
+    /// Whether any users of the store are in effect.
+    has_stored_users: AtomicBool,
+    /// Until when a node [trusts those users](crate::store::recent_users), in milliseconds of the monotonic clock.
+    pub(crate) lease_end_ms: AtomicU64,
     directory: RwLock<Arc<Directory>>,
     /// Notified when the generation changes.
     changed: Notify,
@@ -221,6 +225,8 @@ impl Access {
             configured: OnceLock::new(),
             generation: AtomicU64::new(0),
             loaded: AtomicU64::new(UNKNOWN),
+            has_stored_users: AtomicBool::new(false),
+            lease_end_ms: AtomicU64::new(0),
             directory: RwLock::default(),
             changed: Notify::new(),
             verified: PasswordCache::default(),
@@ -304,6 +310,9 @@ impl Access {
         let current = self.directory.upgradable_read();
         let next = current.next(user_set, configured, markers, self.generation() + 1);
         let mut current = RwLockUpgradableReadGuard::upgrade(current);
+        let has_stored_users = next.has_own_users && !self.is_from_file();
+        self.has_stored_users
+            .store(has_stored_users, Ordering::Release);
         *current = Arc::new(next);
         self.is_on.store(is_on, Ordering::Release);
         self.generation.fetch_add(1, Ordering::Release);
@@ -329,6 +338,12 @@ impl Access {
     #[inline]
     pub fn is_loaded(&self) -> bool {
         self.is_from_file() || self.loaded.load(Ordering::Acquire) != UNKNOWN
+    }
+
+    /// Whether any users of the store are in effect, as opposed to those of a file or of the settings.
+    #[inline]
+    pub(crate) fn has_stored_users(&self) -> bool {
+        self.has_stored_users.load(Ordering::Acquire)
     }
 
     /// A counter that changes whenever the users change. A connection must then look up its caller again.

@@ -16,6 +16,7 @@
 pub(crate) mod namespaces;
 pub mod overdue;
 pub mod read;
+pub mod recent_users;
 pub mod system;
 pub mod users;
 pub mod write;

@@ -138,6 +138,7 @@ impl Service {
         keys: &[Option<IdempotencyKey>],
     ) -> Result<BatchWritten> {
         let store = self.store();
+        store.confirm_login(self.caller()).await?;
         batch.require_room(self.kv())?;
         let scoped = store
             .namespace_to_write(self.caller(), &batch.namespace)

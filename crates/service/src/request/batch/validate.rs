@@ -42,6 +42,7 @@ impl Service {
         if ops.is_empty() {
             return Err(Error::invalid("the batch has no operations"));
         }
+        self.store().confirm_login(self.caller()).await?;
         let mut namespaces = Namespaces(SmallVec::new());
         for (index, op) in ops.iter().enumerate() {
             self.check_shape(op).map_err(|e| e.at(index))?;

@@ -131,6 +131,7 @@ impl Service {
         key: Option<IdempotencyKey>,
     ) -> BoxFuture<'a, Result<Vec<Reply>>> {
         Box::pin(async move {
+            self.store().confirm_login(self.caller()).await?;
             let mut request = self.request_of(namespace, commands)?;
             // Only numbered databases have keyspace notifications.
             if self.kv().database_of(namespace).is_some() {

@@ -24,7 +24,9 @@ pub(super) async fn together(
 ) -> Progress {
     let mut progress = Progress::default();
     let store = part.service.store();
-    let scope = store.scope_of(part.service.caller(), &part.namespace);
+    let caller = part.service.caller();
+    let confirmed = store.confirm_reader(caller, consistency).await;
+    let scope = confirmed.and_then(|()| store.scope_of(caller, &part.namespace));
     let check = |key: &[u8]| {
         limits::key(store.limits(), key)?;
         scope.as_ref().map_err(Error::clone)?.need(Right::Read, key)

@@ -1,0 +1,146 @@
+//! Keeps a node from acting for a user that the cluster has revoked.
+//!
+//! **The problem.** A node checks logins against its own copy of the users, and the leader trusts it. That copy is old
+//! if the node was stopped, paused or cut off. For example, a user is deleted while a follower is down. The follower
+//! starts, still knows the user, and forwards its writes before it has replicated the deletion.
+//!
+//! **The technique** is a *lease* on the copy. A node *confirms* its users: it passes a read barrier, and reloads them.
+//! It then trusts them until `USERS_LEASE` after the start of that barrier. A background task renews the lease, so a
+//! request has to confirm the users itself only after an outage.
+//!
+//! # Invariants
+//!
+//! 1. A request that needs the leader begins only under users that were current at most `USERS_LEASE` earlier.
+//! 2. A request that a node can answer alone, such as a stale read or its status, needs no lease.
+//! 3. The lease is in memory, so a node starts without one.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use firn_api::code::Code;
+use firn_replica::transport::BoxFuture;
+
+use crate::access::Caller;
+use crate::backend::Consistency;
+use crate::error::{Error, RETRY_SOON_MS, Result};
+use crate::store::Store;
+
+/// For how long a node trusts the users that it has confirmed.
+const USERS_LEASE: Duration = Duration::from_secs(1);
+
+impl Store {
+    /// Whether this server has a copy of users that another node may have changed.
+    #[inline]
+    pub fn has_replicated_users(&self) -> bool {
+        self.access().has_stored_users() && self.is_node()
+    }
+
+    /// Whether the users in effect are recent enough for a request that needs the leader.
+    #[inline]
+    pub fn has_recent_users(&self) -> bool {
+        !self.has_replicated_users() || self.has_users_lease()
+    }
+
+    fn has_users_lease(&self) -> bool {
+        let end_ms = self.access().lease_end_ms.load(Ordering::Acquire);
+        self.clock().monotonic() < Duration::from_millis(end_ms)
+    }
+
+    /// Puts every change of users into effect that was acknowledged before this call, and renews the lease.
+    ///
+    /// # Errors
+    /// There is no leader with a quorum, or the users cannot be read.
+    pub fn confirm_users(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let lease_end = self.clock().monotonic() + USERS_LEASE;
+            self.metadata_barrier().await?;
+            self.reload_users().await?;
+            let end_ms = lease_end.as_millis() as u64;
+            self.access()
+                .lease_end_ms
+                .fetch_max(end_ms, Ordering::Release);
+            Ok(())
+        })
+    }
+
+    /// Like [`Store::refresh_access`], on the blocking pool. All callers together use one thread of it.
+    ///
+    /// # Errors
+    /// Corruption, I/O. The previous users stay in effect.
+    pub fn reload_users(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let permit = self.access().refresh_queue.enter(()).await;
+            let store = Arc::clone(self);
+            let reload = move || {
+                let _permit = permit;
+                store.refresh_access().map(drop)
+            };
+            self.blocking(reload).await
+        })
+    }
+
+    /// Like [`Store::confirm_login`], for a read. A stale one needs no leader.
+    ///
+    /// # Errors
+    /// As [`Store::confirm_login`].
+    #[inline]
+    pub async fn confirm_reader(
+        self: &Arc<Self>,
+        caller: &Caller,
+        level: Consistency,
+    ) -> Result<()> {
+        if level == Consistency::Stale || self.is_login_recent(caller) {
+            return Ok(());
+        }
+        self.renew_login(caller).await
+    }
+
+    /// Checks a caller against recent users. Call it before a request that needs the leader.
+    ///
+    /// # Errors
+    /// `unauthenticated`: the login was revoked. `no_leader`: the users cannot be confirmed, or the caller's
+    /// permissions have changed, so that the request must start again.
+    #[inline]
+    pub async fn confirm_login(self: &Arc<Self>, caller: &Caller) -> Result<()> {
+        if self.is_login_recent(caller) {
+            return Ok(());
+        }
+        self.renew_login(caller).await
+    }
+
+    #[inline]
+    fn is_login_recent(&self, caller: &Caller) -> bool {
+        // A caller without a login is not one of the users: it is the administrator, or another node has checked it.
+        let Some(login) = caller.login() else {
+            return true;
+        };
+        // The lease is renewed after the users, so it must be read before their generation.
+        !self.has_replicated_users()
+            || self.has_users_lease() && login.generation == self.access().generation()
+    }
+
+    #[cold]
+    fn renew_login<'a>(self: &'a Arc<Self>, caller: &'a Caller) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if !self.has_users_lease() {
+                self.confirm_users().await?;
+            }
+            let Some(current) = self.access().renewed(caller)? else {
+                return Ok(());
+            };
+            let is_same = |other: &Caller| other.covers(caller) && caller.covers(other);
+            if is_same(&current) || is_same(&self.access().for_commands(current)) {
+                return Ok(());
+            }
+            let detail = format!(
+                "the permissions of {} have just changed on this node; nothing was done: send the request again",
+                caller.name()
+            );
+            Err(Error {
+                retry_after_ms: Some(RETRY_SOON_MS),
+                ..Error::new(Code::NoLeader, detail)
+            })
+        })
+    }
+}
