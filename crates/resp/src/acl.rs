@@ -7,7 +7,8 @@
 //! them. For those that only read diagnostics, a rule that names them is enough.
 //!
 //! The grants and roles of `firn user` name namespaces, which a key pattern cannot. They have rules of their own, so
-//! that `ACL LIST` shows all that a user may do, and `ACL SETUSER` accepts what it shows.
+//! that `ACL LIST` shows all that a user may do, and `ACL SETUSER` accepts what it shows. `-@read` and `-@write`
+//! restrict them in every protocol.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -125,8 +126,8 @@ fn apply(
         }
         "allchannels" => user.channels = vec!["*".into()],
         "resetchannels" => user.channels.clear(),
-        "allcommands" => user.commands = vec!["+@all".into()],
-        "nocommands" => user.commands = vec!["-@all".into()],
+        "allcommands" | "+@all" => user.commands = vec!["+@all".into()],
+        "nocommands" | "-@all" => remove_all_commands(user),
         "reset" => *user = new_user(),
         "sanitize-payload" | "skip-sanitize-payload" => {}
         "clearselectors" => {}
@@ -193,22 +194,31 @@ fn apply(
                     user.channels.push(rule[1..].to_owned());
                 }
             }
-            Some('+' | '-') => match lower {
-                "+@all" | "-@all" => user.commands = vec![lower.to_owned()],
-                _ => {
-                    // The rule replaces earlier ones for the same subject, and for the subcommands of a container.
-                    user.commands.retain(|existing_rule| {
-                        let subject = &existing_rule[1..];
-                        subject != &lower[1..] && subject.split('|').next() != Some(&lower[1..])
-                    });
-                    user.commands.push(lower.to_owned());
-                }
-            },
+            Some('+' | '-') => {
+                // The rule replaces earlier ones for the same subject, and for the subcommands of a container.
+                user.commands.retain(|existing_rule| {
+                    let subject = &existing_rule[1..];
+                    subject != &lower[1..] && subject.split('|').next() != Some(&lower[1..])
+                });
+                user.commands.push(lower.to_owned());
+            }
             Some('(') => return rule_error("selectors are not supported: create a user for each"),
             _ => return rule_error("Syntax error"),
         },
     }
     Ok(())
+}
+
+/// Applies `-@all`. A ban of `@read` or `@write` stays if the user has grants or roles, because it restricts those too.
+fn remove_all_commands(user: &mut User) {
+    let mut commands = vec!["-@all".to_owned()];
+    if !user.grants.is_empty() || !user.roles.is_empty() {
+        let banned = Right::ALL
+            .into_iter()
+            .filter(|right| user.is_banned_from(*right));
+        commands.extend(banned.map(|right| format!("-@{right}")));
+    }
+    user.commands = commands;
 }
 
 /// Handles a user who had no command rules, and so could run all commands. If the first rules only remove commands,

@@ -24,6 +24,7 @@
 //! | `auth` | client certificates and channel permissions |
 //! | [`queue`] | the commands queued by `MULTI` |
 //! | `txn`, [`client`], `pubsub`, `commands`, `topology`, `acl` | connection and server commands |
+//! | `grants` | new permissions for a user who has ACL rules |
 //! | [`docgen`] | generates `docs/reference/redis-commands.md` |
 //!
 //! The data commands are implemented in [`firn_service::redis`].
@@ -45,6 +46,7 @@ pub mod connection;
 pub mod docgen;
 mod expired;
 mod frontend;
+mod grants;
 pub mod host;
 pub mod invalidation;
 mod long_reads;
@@ -75,3 +77,4 @@ mod view;
 pub mod wait;
 
 pub use frontend::Frontend;
+pub use grants::replace_grants;

@@ -338,7 +338,7 @@ impl<R> Command<R> {
     }
 
     /// Whether this is one of the [`DIAGNOSTICS`], and a rule adds it by name.
-    fn is_named_diagnostic(&self, rules: &[String]) -> bool {
+    pub fn is_named_diagnostic(&self, rules: &[String]) -> bool {
         let mut added = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
         self.is_in(DIAGNOSTICS)
             && added.any(|subject| match subject.strip_prefix('@') {

@@ -41,5 +41,6 @@ async fn grants(frontend: &RequestHandler) -> Result<Vec<Grant>> {
         let roles = user.roles.iter().filter_map(|name| all.role.get(name));
         grants.extend(roles.flat_map(|role| role.grants.iter().cloned()));
     }
+    grants.retain(|grant| !user.is_banned_from(grant.right));
     Ok(grants)
 }

@@ -171,12 +171,7 @@ async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result
         }
         user.roles = request.roles.clone().unwrap_or(user.roles);
         if let Some(grants) = &grants {
-            // Grants replace all of the user's permissions, including rules from ACL SETUSER.
-            user.grants = grants.clone();
-            user.keys = Vec::new();
-            user.commands = Vec::new();
-            user.over_resp = Vec::new();
-            user.elsewhere = Vec::new();
+            firn_resp::replace_grants(&mut user, grants.clone());
         }
         user.channels = request.channels.clone().unwrap_or(user.channels);
         if let Some(label) = &request.delete_token

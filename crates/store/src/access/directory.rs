@@ -75,7 +75,7 @@ pub struct Directory {
     /// Whether there are users besides the one that the configuration defines.
     pub(crate) has_own_users: bool,
     callers: BTreeMap<String, Caller>,
-    /// The callers used for Redis commands, for users whose ACL key patterns give them extra grants in those commands.
+    /// The callers used for Redis commands, for users whose ACL rules give them more grants in those commands.
     over_resp: BTreeMap<String, Caller>,
     tokens: HashMap<Digest, String>,
     /// Maps each valid credential to its number (see [`Login::credential`]) and to the version of its marker entry (see
@@ -118,13 +118,15 @@ impl Directory {
         for (name, user) in user_set.user.iter().filter(|(_, user)| user.enabled) {
             let grants = own_and_role_grants(&user_set, user);
             let user = Arc::new(user.clone());
-            let with =
-                |more: &[Grant]| [grants.clone(), configured.in_all_databases(more)].concat();
-            let caller = Caller::of(name, Arc::clone(&user), with(&user.elsewhere));
-            callers.insert(name.clone(), caller);
-            if !user.over_resp.is_empty() {
-                let caller = Caller::of(name, Arc::clone(&user), with(&user.over_resp));
-                over_resp.insert(name.clone(), caller);
+            let caller_with = |own: &[Grant], from_patterns: &[Grant]| {
+                let all = [own, &configured.in_all_databases(from_patterns)].concat();
+                Caller::of(name, Arc::clone(&user), all)
+            };
+            let mut unbanned = grants.clone();
+            unbanned.retain(|grant| !user.is_banned_from(grant.right));
+            callers.insert(name.clone(), caller_with(&unbanned, &user.elsewhere));
+            if !user.over_resp.is_empty() || unbanned.len() < grants.len() {
+                over_resp.insert(name.clone(), caller_with(&grants, &user.over_resp));
             }
             let digests = user
                 .tokens

@@ -78,6 +78,17 @@ impl Default for User {
 }
 
 impl User {
+    /// Whether the command rules remove the whole category of a right, as `-@write` does. The user's grants and roles
+    /// then give that right only to the Redis commands that later rules add.
+    pub fn is_banned_from(&self, right: Right) -> bool {
+        let decides = |rule: &&String| match rule.split_at_checked(2) {
+            Some(("+@" | "-@", category)) if category == right.name() => right != Right::Admin,
+            _ => *rule == "+@all",
+        };
+        let last = self.commands.iter().rfind(decides);
+        last.is_some_and(|rule| rule.starts_with('-'))
+    }
+
     /// Whether the user is enabled and has a password, a token or `nopass`.
     pub(crate) fn can_log_in(&self) -> bool {
         let has_secret = !self.passwords.is_empty() || !self.tokens.is_empty();

@@ -88,7 +88,7 @@ function editUser(roles, old) {
       nopass: nopass.read(),
       password: password.value || undefined,
       roles: boxes.filter(({ read }) => read()).map(({ role }) => role),
-      // Sending permissions would remove the rules from ACL SETUSER.
+      // Sending permissions would remove the key patterns from ACL SETUSER.
       grants: isSame(grants.read(), old?.grants) ? undefined : grants.read(),
       channels: channels.read(),
     });

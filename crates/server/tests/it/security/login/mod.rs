@@ -6,6 +6,7 @@
 
 mod blocked;
 mod decisions;
+mod narrowing;
 mod revocation;
 mod secrets;
 mod unauthenticated;
