@@ -20,9 +20,6 @@ use crate::store::{Access, Store, open_db};
 use crate::text::json_error;
 use crate::{host, output, signals};
 
-/// Replaces a `delete_range` that has no bounds. Servers of all releases accept this way of deleting every key.
-const DELETE_ALL: &[u8] = br#"{"op":"delete_range","prefix":""}"#;
-
 /// Apply a batch of operations atomically
 ///
 /// Reads one JSON object per line, in the format of the HTTP API's batch operations:
@@ -103,9 +100,7 @@ impl Operations {
         if !self.lines.is_empty() {
             self.body.push(b',');
         }
-        let deletes_all = member("op") == "delete_range" && members.len() == 1;
-        self.body
-            .extend_from_slice(if deletes_all { DELETE_ALL } else { line });
+        self.body.extend_from_slice(line);
         Ok(())
     }
 

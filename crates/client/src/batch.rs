@@ -30,6 +30,8 @@ struct Op {
     by: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     fingerprint: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    all: bool,
 }
 
 /// What a batch has written and read. Both lists have one item for each operation.
@@ -177,11 +179,15 @@ impl Batch {
 
     /// Deletes every key of the namespace.
     #[must_use]
-    pub fn delete_all(self) -> Self {
-        self.delete_prefix("")
+    pub fn delete_all(mut self) -> Self {
+        let mut op = Op::default();
+        op.base.op = "delete_range".into();
+        op.all = true;
+        self.ops.push(op);
+        self
     }
 
-    /// Deletes every key with a prefix. An empty prefix matches every key, and so does the empty tuple.
+    /// Deletes every key with a prefix. The server refuses an empty prefix: use [`Batch::delete_all`].
     #[must_use]
     pub fn delete_prefix(self, prefix: impl AsKey) -> Self {
         if let Some(end) = prefix.prefix_end() {

@@ -606,7 +606,7 @@ impl Client {
         self.write_batch("delete_range", batch, None).await
     }
 
-    /// Atomically deletes every key with a prefix. An empty prefix matches every key, and so does the empty tuple.
+    /// Atomically deletes every key with a prefix. The server refuses an empty prefix: use [`Batch::delete_all`].
     ///
     /// ```
     /// # firn_testkit::example::server().run(async |client| {

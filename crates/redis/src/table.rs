@@ -722,7 +722,7 @@ commands! {
         "Atomically deletes all keys in a range. Bounds are as in FIRN.RANGE." firn::delrange,
         categories: &["dangerous"], spread: Some(Spread::DeleteRange);
     "firn.delprefix" 2 "write" RangeWrite (0 0 0) "firn" "0.1.0" "prefix"
-        "Atomically deletes all keys with a prefix." firn::delprefix,
+        "Atomically deletes all keys with a prefix, which must not be empty." firn::delprefix,
         categories: &["dangerous"], spread: Some(Spread::DeleteRange);
     "firn.getv" 2 "readonly fast" Read (1 1 1) "firn" "0.1.0" "key"
         "Returns the version and the value of a key." firn::getv;

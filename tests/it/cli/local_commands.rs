@@ -700,7 +700,13 @@ fn batches_are_atomic() {
         test_dir.run(&["scan", "--data-dir", "d", "--count"]).ok(),
         b"2\n"
     );
-    batch("{\"op\":\"delete_range\"}\n{\"op\":\"put\",\"key\":\"z\",\"value\":\"\"}\n").ok();
+    batch(r#"{"op":"delete_range"}"#).says(2, "or else all");
+    batch(r#"{"op":"delete_range","prefix":""}"#).says(2, "or else all");
+    batch(r#"{"op":"delete_range","start_b64":""}"#).says(2, "or else all");
+    batch(
+        "{\"op\":\"delete_range\",\"all\":true}\n{\"op\":\"put\",\"key\":\"z\",\"value\":\"\"}\n",
+    )
+    .ok();
     assert_eq!(test_dir.run(&["scan", "--data-dir", "d"]).ok(), b"z\t\n");
     let output =
         batch("{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}\n{\"op\":\"steal\",\"key\":\"a\"}\n");

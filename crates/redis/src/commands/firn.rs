@@ -213,6 +213,12 @@ pub(crate) fn delrange(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn delprefix(s: &mut Context, args: Args<'_>) -> CommandResult {
+    // An empty prefix, as from a variable that is not set, must not select every key.
+    if args.get(1).is_empty() {
+        return Err(command_error(
+            "ERR the prefix is empty; to delete every key, use FIRN.DELRANGE - + or FLUSHDB",
+        ));
+    }
     delete_bounds(s, bounds_of(args.get(1)))
 }
 

@@ -205,10 +205,12 @@ impl Members<'_> {
         let start = take_bytes("start", &mut self.start, &mut self.start_b64)?;
         let mut end = take_bytes("end", &mut self.end, &mut self.end_b64)?;
         let prefix = take_bytes("prefix", &mut self.prefix, &mut self.prefix_b64)?;
-        let has_bound = start.is_some() || end.is_some() || prefix.is_some();
+        // An empty bound, as from a variable that is not set, must not select every key.
+        let bounds = [&start, &end, &prefix];
+        let has_bound = bounds.into_iter().flatten().any(|bound| !bound.is_empty());
         if has_bound == std::mem::take(&mut self.all) {
             return Err(self.missing(
-                "start, end or prefix, or else all to delete every key of the namespace",
+                "a start, end or prefix that is not empty, or else all to delete every key of the namespace",
             ));
         }
         if std::mem::take(&mut self.include_end) {

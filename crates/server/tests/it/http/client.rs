@@ -73,7 +73,11 @@ async fn every_client_method_works() {
     let many = app.multi_get(&["k", "none"]).await.unwrap();
     assert!(many[0].is_some() && many[1].is_none());
     app.delete_range("a", "z").await.unwrap();
-    app.delete_prefix("").await.unwrap();
+    let refused = app.delete_prefix("").await.unwrap_err();
+    assert!(refused.to_string().contains("not empty"), "{refused}");
+    app.batch(firn_client::Batch::new().delete_all())
+        .await
+        .unwrap();
     assert_eq!(app.scan(ScanOptions::default()).next().await.unwrap(), None);
     assert_eq!(client.namespaces().await.unwrap().len(), 2);
     client.drop_namespace("app").await.unwrap();

@@ -291,7 +291,7 @@ fn pages_of_any_size_cover_the_range() {
     )| {
         let entries: BTreeMap<Vec<u8>, Vec<u8>> = entries;
         runtime.block_on(async {
-            let mut batch = Batch::new().delete_prefix("");
+            let mut batch = Batch::new().delete_all();
             for (key, value) in &entries {
                 batch = batch.put(key, value);
             }

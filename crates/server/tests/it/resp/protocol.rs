@@ -454,6 +454,8 @@ async fn firn_specific_commands() {
     assert_eq!(page.items()[1].items(), [bulk("p:1"), bulk("x")]);
     let page = client.line("FIRN.PREFIX p: AFTER (p:1").await;
     assert_eq!(page.items()[1].items(), [bulk("p:2"), bulk("y")]);
+    let refused = client.run(&["FIRN.DELPREFIX", ""]).await;
+    assert!(refused.error().contains("the prefix is empty"));
     assert_eq!(client.line("FIRN.DELPREFIX p:").await, ok());
     assert_eq!(client.line("FIRN.DELRANGE (a [c").await, ok());
     assert_eq!(client.line("KEYS *").await.items(), [bulk("a"), bulk("d")]);

@@ -23,7 +23,7 @@ fn connect() -> Result<Client, Error> {
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     let client = connect()?;
-    client.delete_prefix("").await?;
+    client.batch(Batch::new().delete_all()).await?;
     // Keys that URL path normalization would alter, or that proxies reject in a path.
     let odd: [&[u8]; 8] = [
         b"a", b"a/../b", b"a//b", b"/", b"%2F", b"a b?c#d", b"\0", b"\xff",
@@ -71,6 +71,6 @@ async fn main() -> Result<(), Error> {
         count -= usize::from(odd.contains(&&entry.key[..]));
     }
     assert_eq!(count, 0);
-    client.delete_prefix("").await?;
+    client.batch(Batch::new().delete_all()).await?;
     Ok(())
 }

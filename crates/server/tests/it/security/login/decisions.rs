@@ -117,7 +117,7 @@ async fn without_dangerous_commands_no_request_empties_a_database() {
         ..DeleteRangeRequest::default()
     };
     assert!(grpc_refuses(&s, &bearer, "DeleteRange", all).await);
-    app.run(&["EVAL", "return redis.call('firn.delprefix', '')", "0"])
+    app.run(&["EVAL", "return redis.call('firn.delprefix', 'a')", "0"])
         .await
         .error();
     assert_eq!(app.line("GET a").await, bulk("1"));
