@@ -8,7 +8,7 @@
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,9 @@ use crate::signals::TemporaryPath;
 
 /// How many names are tried for a temporary file or directory.
 const NAME_ATTEMPTS: u32 = 1_000;
+
+/// The mode of a new output file, which may have all the data of a store.
+const OWNER_ONLY: u32 = 0o600;
 
 fn error_for(path: &Path) -> impl Fn(io::Error) -> Failure {
     let path = path.to_path_buf();
@@ -35,7 +38,8 @@ pub(crate) fn is_regular_file(path: &Path) -> bool {
 
 /// Calls `write` to fill an output file. An existing pipe or device is written directly. Otherwise the output goes to a
 /// temporary file, which is synced and renamed only if `write` succeeds, so that a failed export never looks complete.
-/// For a symbolic link, the target is replaced. A replaced file's permissions are preserved.
+/// For a symbolic link, the target is replaced. A replaced file keeps its permissions, and only the owner can read a
+/// new one.
 pub(crate) fn create_output(
     path: &Path,
     write: impl FnOnce(&mut dyn Write) -> Result<()>,
@@ -117,7 +121,9 @@ fn create_partial_file(target: &Path) -> Result<(PathBuf, File)> {
         let mut partial = name.to_os_string();
         partial.push(format!(".{process}-{attempt}.partial"));
         let path = target.with_file_name(partial);
-        match OpenOptions::new().write(true).create_new(true).open(&path) {
+        let mut options = OpenOptions::new();
+        options.write(true).create_new(true).mode(OWNER_ONLY);
+        match options.open(&path) {
             Ok(file) => return Ok((path, file)),
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
             Err(e) => return Err(error_for(&path)(e)),

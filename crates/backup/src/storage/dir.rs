@@ -101,7 +101,7 @@ impl Directory {
     /// Writes `bytes` to a new temporary file, syncs it and returns its path.
     fn write_temp_file(&self, bytes: &[u8]) -> Result<PathBuf> {
         let tmp = self.root.join(TMP);
-        self.fs().create_dir_all(&tmp).map_err(failed)?;
+        self.create_dir(&tmp)?;
         // Ignore errors: leftover temporary files only waste space.
         let _ = self.clear_tmp();
         let path = self.root.join(temporary_name(self.env.entropy.next_u64()));
@@ -124,12 +124,22 @@ impl Directory {
     /// Returns the path of an object, and creates its parent directory.
     fn target(&self, name: &str) -> Result<PathBuf> {
         let path = self.root.join(name);
-        if let Some(parent) = parent_of(&path)
-            && !self.fs().exists(parent).map_err(failed)?
-        {
-            self.fs().create_dir_durable(parent).map_err(failed)?;
+        if let Some(parent) = parent_of(&path) {
+            self.create_dir(parent)?;
         }
         Ok(path)
+    }
+
+    /// Creates the root, or a directory below it, with those in between. Backups have all the data and the hashes of
+    /// passwords, so only the owner can access a new directory, as with a data directory.
+    fn create_dir(&self, dir: &Path) -> Result<()> {
+        if self.fs().exists(dir).map_err(failed)? {
+            return Ok(());
+        }
+        if let Some(parent) = parent_of(dir).filter(|parent| parent.starts_with(&self.root)) {
+            self.create_dir(parent)?;
+        }
+        self.fs().create_private_dir_durable(dir).map_err(failed)
     }
 
     fn sync_parent(&self, path: &Path) -> Result<()> {
