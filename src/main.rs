@@ -18,6 +18,7 @@ mod redis_flags;
 mod signals;
 mod store;
 mod text;
+mod tuple_text;
 
 use std::process::ExitCode;
 

@@ -2,10 +2,11 @@
 
 use firn_api::text::{base64_decode, base64url_decode};
 use firn_client::tuple::{Element, unpack};
+use firn_import::text::hex_decode;
 pub(crate) use firn_import::text::{count, escape, json_error};
-use firn_import::text::{hex_decode, hex_digit};
 
 use crate::exit::{Failure, Result};
+use crate::tuple_text;
 
 /// Encodings of keys on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -16,6 +17,10 @@ pub(crate) enum KeyEncoding {
     Hex,
     /// Base64, standard or URL-safe
     Base64,
+    /// As `firn scan` prints keys, such as a\x00b
+    Escaped,
+    /// As `firn scan --tuples` prints keys, such as ("order", 9)
+    Tuple,
 }
 
 impl KeyEncoding {
@@ -39,43 +44,19 @@ impl KeyEncoding {
                 .ok()
                 .and_then(|text| base64_decode(text).or_else(|_| base64url_decode(text)).ok())
                 .ok_or_else(|| invalid("base64")),
+            Self::Tuple if argument.starts_with(b"(") => tuple_text::parse(argument)
+                .ok_or_else(|| invalid(r#"a tuple such as ("order", 9)"#)),
+            Self::Escaped | Self::Tuple => unescape(argument),
         }
     }
 }
 
-/// The inverse of [`escape`]. Also accepts `\0`.
+/// The inverse of [`escape`].
 pub(crate) fn unescape(argument: &[u8]) -> Result<Vec<u8>> {
-    let mut out = Vec::with_capacity(argument.len());
-    let mut rest = argument.iter().copied();
-    while let Some(byte) = rest.next() {
-        if byte != b'\\' {
-            out.push(byte);
-            continue;
-        }
-        out.push(match rest.next() {
-            Some(b'n') => b'\n',
-            Some(b'r') => b'\r',
-            Some(b't') => b'\t',
-            Some(b'0') => 0,
-            Some(b'\\') => b'\\',
-            Some(b'x') => {
-                let mut digit = || rest.next().and_then(hex_digit);
-                match (digit(), digit()) {
-                    (Some(high), Some(low)) => high << 4 | low,
-                    _ => return Err(Failure::usage("\\x requires two hexadecimal digits")),
-                }
-            }
-            _ => {
-                return Err(Failure::usage(
-                    "unknown escape; use \\n \\r \\t \\0 \\\\ or \\xHH",
-                ));
-            }
-        });
-    }
-    Ok(out)
+    firn_import::text::unescape(argument).map_err(Failure::usage)
 }
 
-/// Shows a key that is a tuple by its elements, and any other like [`escape`].
+/// Shows a key that is a tuple by its elements, and any other like [`escape`]. [`KeyEncoding::Tuple`] reads the result.
 ///
 /// Nothing marks a key as a tuple, and some text is also a valid one: `&` is `(false,)`. So visible text stays text.
 pub(crate) fn readable_key(key: &[u8]) -> String {
@@ -83,9 +64,29 @@ pub(crate) fn readable_key(key: &[u8]) -> String {
         |character: char| character.is_control() && !matches!(character, '\n' | '\t');
     let is_text = str::from_utf8(key).is_ok_and(|text| !text.contains(is_invisible));
     if !is_text && let Ok(elements) = unpack(key) {
-        return Element::Nested(elements).to_string();
+        let tuple = Element::Nested(elements).to_string();
+        // The elements do not always tell the bytes. For example, a float may have 32 bits.
+        if tuple_text::parse(tuple.as_bytes()).as_deref() == Some(key) {
+            return tuple;
+        }
     }
-    escape(key)
+    let escaped = escape(key);
+    match escaped.strip_prefix('(') {
+        Some(rest) => format!("\\x28{rest}"),
+        None => escaped,
+    }
+}
+
+/// If an argument looks like a printed key, returns the name of the encoding that reads it, and that key.
+pub(crate) fn as_printed_key(argument: &[u8]) -> Option<(&'static str, Vec<u8>)> {
+    if let Some(key) = tuple_text::parse(argument) {
+        return Some(("tuple", key));
+    }
+    let has_hex_escape = argument.array_windows().any(|pair| pair == b"\\x");
+    let key = unescape(argument)
+        .ok()
+        .filter(|key| has_hex_escape && escape(key).as_bytes() == argument)?;
+    Some(("escaped", key))
 }
 
 /// Formats a byte count, such as `1.5 MiB`.
@@ -135,6 +136,25 @@ mod tests {
         assert_eq!(KeyEncoding::Base64.decode(b"AP8=").unwrap(), [0, 255]);
         assert_eq!(KeyEncoding::Base64.decode(b"_w").unwrap(), [255]);
         assert!(KeyEncoding::Base64.decode(b"!").is_err());
+    }
+
+    #[test]
+    fn a_printed_key_is_read_as_that_key() {
+        let float_of_32_bits = b"\x02a\0\x20\xbf\xc0\0\0";
+        for key in [
+            &b"plain"[..],
+            b"a\\b",
+            b"\xfe",
+            b"\x02a\0\x15\x09",
+            b"(\"a\",)",
+            b"(",
+            float_of_32_bits,
+        ] {
+            let decode =
+                |encoding: KeyEncoding, text: String| encoding.decode(text.as_bytes()).unwrap();
+            assert_eq!(decode(KeyEncoding::Escaped, escape(key)), key);
+            assert_eq!(decode(KeyEncoding::Tuple, readable_key(key)), key);
+        }
     }
 
     #[test]

@@ -7,7 +7,9 @@ use std::os::unix::ffi::OsStrExt;
 use crate::cmd::cli::CliCommand;
 use crate::exit::{Failure, Result};
 use crate::flags::{KeyArgs, RangeArgs};
+use crate::output;
 use crate::store::Range;
+use crate::text::{self, KeyEncoding};
 
 mod backup;
 mod batch;
@@ -80,8 +82,19 @@ pub(crate) fn run(command: CliCommand) -> Result<()> {
     }
 }
 
+/// The byte that follows a zero within an element of a tuple. No element begins with it.
+const TUPLE_ESCAPE: u8 = 0xff;
+
 /// Decodes a key argument.
 fn key_bytes(argument: &OsStr, keys: KeyArgs) -> Result<Vec<u8>> {
+    if keys.key_encoding == KeyEncoding::Text
+        && let Some((encoding, _)) = text::as_printed_key(argument.as_bytes())
+    {
+        output::note(format_args!(
+            "{} is taken as text; if it is a printed key, pass --key-encoding {encoding}",
+            argument.display()
+        ));
+    }
     keys.key_encoding.decode(argument.as_bytes())
 }
 
@@ -94,7 +107,17 @@ fn range_of(args: &RangeArgs, keys: KeyArgs) -> Result<Range> {
             .transpose()
     };
     if let Some(prefix) = bytes(&args.prefix)? {
-        let end = firn_engine::key::prefix_end(&prefix);
+        let is_tuple = keys.key_encoding == KeyEncoding::Tuple
+            && args
+                .prefix
+                .as_ref()
+                .is_some_and(|text| text.as_bytes().starts_with(b"("));
+        // As in the clients, `("a",)` does not select `("a\0b",)`, whose bytes continue with this escape.
+        let end = if is_tuple {
+            Some([&prefix[..], &[TUPLE_ESCAPE]].concat())
+        } else {
+            firn_engine::key::prefix_end(&prefix)
+        };
         return Ok(Range {
             start: prefix,
             end,

@@ -39,6 +39,38 @@ pub fn escape(bytes: &[u8]) -> String {
     out
 }
 
+/// The inverse of [`escape`]. Also accepts `\0` and `\"`.
+///
+/// # Errors
+/// An escape is unknown or incomplete.
+pub fn unescape(argument: &[u8]) -> Result<Vec<u8>, &'static str> {
+    let mut out = Vec::with_capacity(argument.len());
+    let mut rest = argument.iter().copied();
+    while let Some(byte) = rest.next() {
+        if byte != b'\\' {
+            out.push(byte);
+            continue;
+        }
+        out.push(match rest.next() {
+            Some(b'n') => b'\n',
+            Some(b'r') => b'\r',
+            Some(b't') => b'\t',
+            Some(b'0') => 0,
+            Some(b'\\') => b'\\',
+            Some(b'"') => b'"',
+            Some(b'x') => {
+                let mut digit = || rest.next().and_then(hex_digit);
+                match (digit(), digit()) {
+                    (Some(high), Some(low)) => high << 4 | low,
+                    _ => return Err("\\x requires two hexadecimal digits"),
+                }
+            }
+            _ => return Err("unknown escape; use \\n \\r \\t \\0 \\\\ or \\xHH"),
+        });
+    }
+    Ok(out)
+}
+
 /// Escapes the start of a key for a message.
 pub fn show_key(key: &[u8]) -> String {
     match key.get(..100).filter(|_| key.len() > 100) {

@@ -84,6 +84,7 @@ pages! {
     #[ignore = "slow: cargo xtask test"]
     standby "guides/standby.md",
     troubleshoot "guides/troubleshoot.md",
+    tuple_keys "guides/tuple-keys.md",
     #[ignore = "slow: cargo xtask test"]
     upgrade "guides/upgrade.md",
     #[ignore = "slow: cargo xtask test"]
