@@ -27,7 +27,8 @@ use firn_service::shard::keys_of;
 
 use crate::cmd::backup::ByteProgress;
 use crate::cmd::cluster::MemberArgs;
-use crate::cmd::restore::{import_dump, parse_time};
+use crate::cmd::restore::parse_time;
+use crate::cmd::restore_entries::import_dump;
 use crate::cmd::{confirm, export};
 use crate::exit::{Exit, Failure, Result};
 use crate::flags::{BackupLocationArgs, StoreArgs, VersionArgs};

@@ -37,6 +37,7 @@ mod ns;
 mod put;
 mod repair;
 mod restore;
+mod restore_entries;
 mod restore_shards;
 mod scan;
 mod serve;

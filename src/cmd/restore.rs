@@ -17,28 +17,23 @@ use firn_backup::shard_choice::choose_restore;
 use firn_backup::shard_restore::RestoredShards;
 use firn_cluster::Intent;
 use firn_cluster::replacement::Outcome;
-use firn_import::source::ImportFormat;
 use firn_io::Env;
 use firn_server::backup::restore::{Restored, Restorer, Shards};
 use firn_server::cluster::stopped::settle_restore;
 use firn_server::serve::ServeError;
 
 use crate::cmd::backup::ByteProgress;
-use crate::cmd::export_args::{ExportArgs, ExportFormat};
-use crate::cmd::import::{self, ImportArgs};
-use crate::cmd::import_scan::ScanArgs;
+use crate::cmd::confirm;
+use crate::cmd::restore_entries::{Entries, NewerKeys};
 use crate::cmd::restore_shards::print_next_steps;
-use crate::cmd::{confirm, export};
 use crate::exit::{Exit, Failure, Result};
 use crate::flags::parse::path;
 use crate::flags::{
-    BackupLocationArgs, Durability, DurabilityArgs, KeyArgs, RangeArgs, ReplaceArgs, StoreArgs,
-    TlsArgs, VersionArgs,
+    BackupLocationArgs, KeyArgs, RangeArgs, ReplaceArgs, StoreArgs, TlsArgs, VersionArgs,
 };
 use crate::host;
 use crate::output;
 use crate::store::{self, Access, DEFAULT_NAMESPACE};
-use crate::text::KeyEncoding;
 
 /// Restore a store from backups, optionally to a point in time
 ///
@@ -120,6 +115,17 @@ pub(crate) struct RestoreArgs {
         help_heading = "Store"
     )]
     pub(crate) prefix: Option<OsString>,
+    #[command(flatten)]
+    pub(crate) keys: KeyArgs,
+    /// What to do with the keys of the range that the store has and the backup lacks; required if there are any
+    #[arg(
+        long,
+        value_enum,
+        value_name = "ACTION",
+        conflicts_with = "target",
+        help_heading = "Store"
+    )]
+    pub(crate) newer_keys: Option<NewerKeys>,
     /// Do not ask before writing one namespace over another that is also in the backup
     #[arg(long, short, conflicts_with = "target", help_heading = "Store")]
     pub(crate) yes: bool,
@@ -145,6 +151,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
             ("--ns", args.ns.is_some()),
             ("--from-ns", args.from_ns.is_some()),
             ("--prefix", args.prefix.is_some()),
+            ("--newer-keys", args.newer_keys.is_some()),
         ] {
             if is_given {
                 let detail =
@@ -193,6 +200,16 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     }
     let [from, to] = [&args.from_ns, &args.ns]
         .map(|name| name.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.into()));
+    let range = RangeArgs {
+        prefix: args.prefix.clone(),
+        start: None,
+        end: None,
+        include_end: false,
+    };
+    // Refuse a mistyped prefix before the download.
+    if let Some(prefix) = &args.prefix {
+        args.keys.key_encoding.decode(prefix.as_encoded_bytes())?;
+    }
     output::note(format_args!(
         "restoring namespace {from:?} of the backup into namespace {to:?} of the store"
     ));
@@ -204,7 +221,7 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
     for (dir, _) in restored.databases() {
         let own = namespaces_in(dir)?;
         // A restored shard holds only the keys that it owns, so each key is written once.
-        sources.extend(own.contains(&from).then_some(dir));
+        sources.extend(own.contains(&from).then_some(dir.as_path()));
         if namespaces.is_empty() {
             namespaces = own;
         }
@@ -226,9 +243,22 @@ pub(crate) fn run(mut args: RestoreArgs) -> Result<()> {
             output::note(format_args!("{warning}"))
         }
     }
-    for dir in sources {
-        copy_entries(&args, (dir, &from), &dump, &to)?;
-    }
+    let entries = Entries {
+        dirs: sources,
+        namespace: &from,
+        range,
+        keys: args.keys,
+        target: StoreArgs {
+            server: args.server.clone(),
+            data_dir: args.data_dir.clone(),
+            ns: to,
+            memory: None,
+            no_direct_routing: true,
+            tls: args.tls.clone(),
+        },
+        newer_keys: args.newer_keys,
+    };
+    entries.restore(&dump)?;
     match &restored {
         Restored::Whole((_, point)) => {
             output::note(format_args!(
@@ -287,72 +317,6 @@ fn namespaces_in(dir: &Path) -> Result<Vec<String>> {
     let names = names.collect();
     db.close()?;
     Ok(names)
-}
-
-/// Copies the entries of the namespace `from` in `dir` to the namespace `to` of the target, through the file `dump`.
-fn copy_entries(
-    args: &RestoreArgs,
-    (dir, from): (&Path, &str),
-    dump: &Path,
-    to: &str,
-) -> Result<()> {
-    let keys = KeyArgs {
-        key_encoding: KeyEncoding::Text,
-    };
-    let export = ExportArgs {
-        range: RangeArgs {
-            include_end: false,
-            prefix: args.prefix.clone(),
-            start: None,
-            end: None,
-        },
-        format: ExportFormat::Dump,
-        rdb: Default::default(),
-        output: Some(dump.to_owned()),
-        keys,
-        store: StoreArgs {
-            server: None,
-            data_dir: Some(dir.to_owned()),
-            ns: from.to_owned(),
-            memory: None,
-            no_direct_routing: true,
-            tls: TlsArgs::default(),
-        },
-    };
-    export::run_with_advice(&export, "restore each with --from-ns NAME")?;
-    let target = StoreArgs {
-        server: args.server.clone(),
-        data_dir: args.data_dir.clone(),
-        ns: to.to_owned(),
-        memory: None,
-        no_direct_routing: true,
-        tls: args.tls.clone(),
-    };
-    import_dump(dump, target)
-}
-
-/// Writes the entries of a dump to a store.
-pub(super) fn import_dump(dump: &Path, store: StoreArgs) -> Result<()> {
-    import::run(&ImportArgs {
-        value_type: firn_import::value_type::ValueType::String,
-        from: Some(ImportFormat::Dump),
-        path: dump.to_owned(),
-        prefix: Default::default(),
-        key_field: None,
-        db: None,
-        repeat: None,
-        skip: 0,
-        skip_bad: false,
-        dry_run: false,
-        allow_empty: true,
-        batch_size: 1 << 20,
-        follow: Default::default(),
-        scan: ScanArgs::default(),
-        durability: DurabilityArgs {
-            durability: Durability::Sync,
-        },
-        store,
-    })
 }
 
 /// Restores the backup into the directory `target`.
