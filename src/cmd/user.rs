@@ -5,14 +5,16 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use firn_api::http::UserBody;
+use firn_api::text::percent_encode;
 use firn_client::blocking::Client;
 use serde_json::json;
 
-use crate::exit::{Failure, Result};
-use crate::flags::TlsArgs;
+use crate::exit::{Exit, Failure, Result};
 use crate::flags::parse::path;
+use crate::flags::{KeyArgs, TlsArgs};
 use crate::output::{self, ReportFormat, note};
 use crate::store;
+use crate::text::{self, KeyEncoding};
 
 /// Flags that select the server for `firn user` and `firn role`.
 #[derive(Clone, Debug, Args)]
@@ -55,18 +57,21 @@ pub(crate) enum UserAction {
         /// File with the new password; `-` is stdin
         #[arg(long, value_name = "FILE", value_parser = path())]
         new_password_file: Option<PathBuf>,
-        /// Permission (repeatable); replaces the user's permissions, and `none` removes them all
+        /// Permission (repeatable); replaces the user's own permissions, and `none` also removes its roles
         #[arg(long, value_name = "PERMISSION")]
         grant: Vec<String>,
-        /// Role (repeatable); replaces the user's roles
+        /// Role (repeatable); replaces the user's roles, and `none` removes them all
         #[arg(long, value_name = "ROLE")]
         role: Vec<String>,
-        /// Channel pattern for PUBLISH and SUBSCRIBE (repeatable); replaces the user's patterns
+        /// Channel pattern for PUBLISH and SUBSCRIBE (repeatable); replaces the user's patterns, and `none` removes
+        /// them all
         #[arg(long, value_name = "PATTERN")]
         channel: Vec<String>,
         /// Whether the user may log in
         #[arg(long, value_name = "BOOL")]
         enabled: Option<bool>,
+        #[command(flatten)]
+        keys: KeyArgs,
         #[command(flatten)]
         access: AccessArgs,
     },
@@ -120,6 +125,8 @@ pub(crate) enum RoleAction {
         #[arg(long, value_name = "PERMISSION", required = true)]
         grant: Vec<String>,
         #[command(flatten)]
+        keys: KeyArgs,
+        #[command(flatten)]
         access: AccessArgs,
     },
     /// Delete a role
@@ -152,9 +159,84 @@ fn password(file: &Path) -> Result<String> {
     Ok(password.to_owned())
 }
 
-/// Returns `None` for an empty list, which leaves the attribute unchanged.
-fn non_empty(list: Vec<String>) -> Option<Vec<String>> {
-    (!list.is_empty()).then_some(list)
+/// The list that a repeatable flag sets. `None` if the flag is absent, which leaves the attribute unchanged.
+fn list_of(values: Vec<String>) -> Option<Vec<String>> {
+    match &values[..] {
+        [] => None,
+        [one] if one == "none" => Some(Vec::new()),
+        _ => Some(values),
+    }
+}
+
+/// Writes the key prefix of a permission as the server reads it, with percent signs.
+fn encode_grant(grant: &str, keys: KeyArgs) -> Result<String> {
+    let Some((scope, prefix)) = grant.split_once('/') else {
+        return Ok(grant.to_owned());
+    };
+    let encode = |bytes: &[u8]| format!("{scope}/{}", percent_encode(bytes, true));
+    if keys.key_encoding != KeyEncoding::Text {
+        return Ok(encode(&keys.key_encoding.decode(prefix.as_bytes())?));
+    }
+    // As text, a printed key would be saved, and allow nothing.
+    let Some((encoding, bytes)) = text::as_printed_key(prefix.as_bytes()) else {
+        return Ok(grant.to_owned());
+    };
+    Err(Failure::usage(format!(
+        "the prefix of {grant} looks like a printed key: for that key, pass --key-encoding {encoding}, or write {}; \
+         for this very text, write {}",
+        encode(&bytes),
+        encode(prefix.as_bytes())
+    )))
+}
+
+fn encode_grants(grants: &[String], keys: KeyArgs) -> Result<Vec<String>> {
+    grants
+        .iter()
+        .map(|grant| encode_grant(grant, keys))
+        .collect()
+}
+
+fn has_user(client: &Client, name: &str) -> Result<bool> {
+    Ok(client.users()?.iter().any(|user| user.name == name))
+}
+
+fn missing(kind: &str, name: &str) -> Failure {
+    let detail =
+        format!("there is no {kind} {name:?}, so nothing was changed; see `firn {kind} list`");
+    Failure::new(Exit::NotFound, detail)
+}
+
+fn set(client: &Client, name: &str, change: &UserBody) -> Result<()> {
+    let is_new = !has_user(client, name)?;
+    let only_disables = UserBody {
+        enabled: Some(false),
+        ..UserBody::default()
+    };
+    if is_new && *change == only_disables {
+        return Err(missing("user", name));
+    }
+    client.set_user(name, change)?;
+    if is_new {
+        note(format_args!("created the new user {name}"));
+    } else {
+        note(format_args!("saved user {name}"));
+    }
+    Ok(())
+}
+
+fn create_token(client: &Client, name: &str, label: &str) -> Result<()> {
+    let is_new = !has_user(client, name)?;
+    let created = client.create_token(name, label)?;
+    let mut out = output::stdout();
+    writeln!(out, "{}", created.token)?;
+    out.flush()?;
+    if is_new {
+        note(format_args!("created the new user {name}"));
+    }
+    if let Some(warning) = created.warning {
+        output::warn(format_args!("warning: {warning}"));
+    }
+    Ok(())
 }
 
 pub(crate) fn run(args: UserArgs) -> Result<()> {
@@ -167,23 +249,23 @@ pub(crate) fn run(args: UserArgs) -> Result<()> {
             role,
             channel,
             enabled,
+            keys,
             access,
         } => {
-            let grant = match &grant[..] {
-                [one] if one == "none" => Some(Vec::new()),
-                _ => non_empty(grant),
-            };
+            let grants = list_of(encode_grants(&grant, keys)?);
+            let mut roles = list_of(role);
+            if grants.as_ref().is_some_and(Vec::is_empty) {
+                roles.get_or_insert_default();
+            }
             let change = UserBody {
                 enabled,
                 password: new_password_file.as_deref().map(password).transpose()?,
-                grants: grant,
-                roles: non_empty(role),
-                channels: non_empty(channel),
+                grants,
+                roles,
+                channels: list_of(channel),
                 ..UserBody::default()
             };
-            connect(&access)?.set_user(&name, &change)?;
-            note(format_args!("saved user {name}"));
-            Ok(())
+            set(&connect(&access)?, &name, &change)
         }
         UserAction::Token {
             name,
@@ -191,27 +273,23 @@ pub(crate) fn run(args: UserArgs) -> Result<()> {
             delete,
             access,
         } => {
-            let label = Some(label);
-            let change = if delete {
-                UserBody {
-                    delete_token: label,
-                    ..UserBody::default()
-                }
-            } else {
-                UserBody {
-                    new_token: label,
-                    ..UserBody::default()
-                }
-            };
-            let token = connect(&access)?.set_user(&name, &change)?;
-            let mut out = output::stdout();
-            if let Some(token) = token {
-                writeln!(out, "{token}")?;
+            let client = connect(&access)?;
+            if !delete {
+                return create_token(&client, &name, &label);
             }
-            Ok(out.flush()?)
+            let change = UserBody {
+                delete_token: Some(label),
+                ..UserBody::default()
+            };
+            client.set_user(&name, &change)?;
+            Ok(())
         }
         UserAction::Delete { name, access } => {
-            connect(&access)?.delete_user(&name)?;
+            let client = connect(&access)?;
+            if !has_user(&client, &name)? {
+                return Err(missing("user", &name));
+            }
+            client.delete_user(&name)?;
             note(format_args!("deleted user {name}"));
             Ok(())
         }
@@ -260,14 +338,26 @@ pub(crate) fn roles(args: RoleArgs) -> Result<()> {
         RoleAction::Set {
             name,
             grant,
+            keys,
             access,
         } => {
-            connect(&access)?.set_role(&name, &grant)?;
-            note(format_args!("saved role {name}"));
+            let grants = encode_grants(&grant, keys)?;
+            let client = connect(&access)?;
+            let is_new = !client.roles()?.contains_key(&name);
+            client.set_role(&name, &grants)?;
+            if is_new {
+                note(format_args!("created the new role {name}"));
+            } else {
+                note(format_args!("saved role {name}"));
+            }
             Ok(())
         }
         RoleAction::Delete { name, access } => {
-            connect(&access)?.delete_role(&name)?;
+            let client = connect(&access)?;
+            if !client.roles()?.contains_key(&name) {
+                return Err(missing("role", &name));
+            }
+            client.delete_role(&name)?;
             note(format_args!("deleted role {name}"));
             Ok(())
         }

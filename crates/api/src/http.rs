@@ -280,6 +280,25 @@ pub struct TokenReply {
     pub token: String,
 }
 
+/// A [`TokenReply`] with all its members.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NewToken {
+    /// The token.
+    pub token: String,
+    /// Names the shards that have not confirmed the change. Until they have it, they accept a token that it replaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+impl std::fmt::Debug for NewToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NewToken")
+            .field("warning", &self.warning)
+            .finish_non_exhaustive()
+    }
+}
+
 impl std::fmt::Debug for TokenReply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TokenReply").finish_non_exhaustive()

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::checkpoint::CopyReply;
 use firn_api::http::{
-    BatchReply, ClusterReply, NamespaceBody, StatsReply, UserBody, UserReply, VerifyReply,
+    BatchReply, ClusterReply, NamespaceBody, NewToken, StatsReply, UserBody, UserReply, VerifyReply,
 };
 use firn_api::shards::{Balancer, MoveJob, ShardCheck, ShardStatus, ShardSummary};
 use firn_api::status::StatusReply;
@@ -379,6 +379,14 @@ impl Client {
         /// # Ok(()) });
         /// ```
         set_user(name: &str, change: &UserBody) -> Option<String>;
+        /// Creates a token for a user, and revokes an earlier one with the same label.
+        ///
+        /// ```
+        /// # firn_testkit::example::server_with_login().run_blocking(|client| {
+        /// assert_eq!(client.create_token("grace", "laptop")?.warning, None);
+        /// # Ok(()) });
+        /// ```
+        create_token(user: &str, label: &str) -> NewToken;
         /// Deletes a user.
         ///
         /// ```

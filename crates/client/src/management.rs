@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use firn_api::checkpoint::CopyReply;
 use firn_api::http::{
-    CheckpointBody, CheckpointReply, ClusterReply, NodeBody, RoleBody, RolesReply, StatsReply,
-    TokenReply, UpgradeReply, UserBody, UserReply, UsersReply, VerifyReply,
+    CheckpointBody, CheckpointReply, ClusterReply, NewToken, NodeBody, RoleBody, RolesReply,
+    StatsReply, TokenReply, UpgradeReply, UserBody, UserReply, UsersReply, VerifyReply,
 };
 use firn_api::status::StatusReply;
 use firn_api::text;
@@ -83,6 +83,27 @@ impl Client {
         let reply = serde_json::from_slice::<TokenReply>(&answer.body);
         let reply = reply.map_err(|error| Error::new(ErrorKind::Protocol, error))?;
         Ok(Some(reply.token))
+    }
+
+    /// Creates a token for a user, and revokes an earlier one with the same label. Creates the user if necessary.
+    ///
+    /// ```
+    /// # firn_testkit::example::server_with_login().run(async |client| {
+    /// let created = client.create_token("grace", "laptop").await?;
+    /// assert_eq!(created.warning, None);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like [`Client::set_user`].
+    pub async fn create_token(&self, user: &str, label: &str) -> Result<NewToken> {
+        let change = UserBody {
+            new_token: Some(label.into()),
+            ..UserBody::default()
+        };
+        let mut call = ApiRequest::new(Method::PUT, access_target("users", user));
+        call.body = encode(&change)?;
+        self.json(self.store_span("create_token"), call).await
     }
 
     /// Deletes a user. Succeeds if the user does not exist.

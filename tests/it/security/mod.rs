@@ -1,5 +1,6 @@
 //! Users, tokens and certificates.
 
+mod revocations;
 mod rotation;
 mod tls;
 mod users;

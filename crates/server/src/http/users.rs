@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use firn_api::code::Code;
-use firn_api::http::{RoleBody, RolesReply, TokenReply, UserBody, UserReply, UsersReply};
+use firn_api::http::{NewToken, RoleBody, RolesReply, UserBody, UserReply, UsersReply};
 use firn_service::access::{Grant, Role, User, UserSet, secret};
 use firn_service::error::{Error, Result};
 use http::request::Parts;
@@ -184,9 +184,14 @@ async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result
         }
         Ok(Some(user))
     };
-    frontend.service.change_user(name, change).await?;
-    match token {
-        Some(token) => Ok(json(StatusCode::OK, &TokenReply { token })),
-        None => Ok(empty(StatusCode::NO_CONTENT)),
-    }
+    let Some(token) = token else {
+        frontend.service.change_user(name, change).await?;
+        return Ok(empty(StatusCode::NO_CONTENT));
+    };
+    // Once the token is stored, the reply must show it, even if a shard that is down still lacks it.
+    let stored = frontend.service.store_user(name, change).await?;
+    let mut reply = NewToken::default();
+    reply.token = token;
+    reply.warning = stored.published.err().map(|error| error.detail);
+    Ok(json(StatusCode::OK, &reply))
 }

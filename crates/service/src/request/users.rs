@@ -35,6 +35,22 @@ const USERS_FORMAT_VERSION: u16 = 2;
 /// Computes the new state of a user or a role from its old one. `None` means that it does not exist.
 type Change<T> = Box<dyn FnMut(Option<T>) -> Result<Option<T>> + Send>;
 
+/// A change of users or roles that is durable.
+#[derive(Debug)]
+pub struct StoredChange {
+    /// How many of the users or roles existed.
+    existed: usize,
+    /// An error if some shards may not have the change yet.
+    pub published: Result<()>,
+}
+
+impl StoredChange {
+    /// Requires that all shards have the change. Returns how many of the users or roles existed.
+    fn in_effect(self) -> Result<usize> {
+        self.published.map(|()| self.existed)
+    }
+}
+
 impl Service {
     /// All users and roles. They include the hashes of secrets, which front ends must omit.
     ///
@@ -77,8 +93,20 @@ impl Service {
         name: &str,
         change: impl FnMut(Option<User>) -> Result<Option<User>> + Send + 'static,
     ) -> Result<bool> {
-        let existed = self.change_users(&[name], Box::new(change)).await?;
-        Ok(existed > 0)
+        let stored = self.store_user(name, change).await?;
+        Ok(stored.in_effect()? > 0)
+    }
+
+    /// Like [`Service::change_user`], but succeeds once the change is stored, even if some shards lack it.
+    ///
+    /// # Errors
+    /// As [`Service::change_user`].
+    pub async fn store_user(
+        &self,
+        name: &str,
+        change: impl FnMut(Option<User>) -> Result<Option<User>> + Send + 'static,
+    ) -> Result<StoredChange> {
+        self.change_users(&[name], Box::new(change)).await
     }
 
     /// Deletes all of the users or none. Returns how many existed.
@@ -86,15 +114,16 @@ impl Service {
     /// # Errors
     /// As [`Service::change_user`] for each name, in the given order.
     pub async fn delete_users(&self, names: &[&str]) -> Result<usize> {
-        self.change_users(names, Box::new(|_| Ok(None))).await
+        let stored = self.change_users(names, Box::new(|_| Ok(None))).await?;
+        stored.in_effect()
     }
 
-    /// Applies `change` to each of the users. Returns how many existed.
+    /// Applies `change` to each of the users.
     fn change_users<'a>(
         &'a self,
         names: &'a [&'a str],
         mut change: Change<User>,
-    ) -> BoxFuture<'a, Result<usize>> {
+    ) -> BoxFuture<'a, Result<StoredChange>> {
         Box::pin(async move {
             for name in names {
                 self.require_changeable_user(name)?;
@@ -170,10 +199,10 @@ impl Service {
                 }
                 Ok(after)
             };
-            let existed = self
+            let stored = self
                 .change_records(ROLE, &[name], |_, _| BTreeSet::new(), change)
                 .await?;
-            Ok(existed > 0)
+            Ok(stored.in_effect()? > 0)
         })
     }
 
@@ -212,14 +241,13 @@ impl Service {
 
     /// Applies `change` to each of the users or roles `names`, whose keys start with `prefix`, and writes the results
     /// atomically. `change` also updates the set of users. `markers` returns the keys of a record's credential markers.
-    /// Returns how many of the records existed.
     async fn change_records<T: Serialize + DeserializeOwned>(
         &self,
         prefix: &'static str,
         names: &[&str],
         markers: impl Fn(&str, &T) -> BTreeSet<String> + Send + 'static,
         mut change: impl FnMut(&str, Option<T>, &mut UserSet) -> Result<Option<T>> + Send + 'static,
-    ) -> Result<usize> {
+    ) -> Result<StoredChange> {
         self.caller().require_global(Right::Admin)?;
         if self.store().access().is_from_file() {
             let detail = "users are loaded from users_file; edit that file, then send SIGHUP";
@@ -296,7 +324,7 @@ impl Service {
                 .blocking(move || core.store().refresh_access())
                 .await;
             refreshed.map_err(Error::after_commit)?;
-            published.map(|()| existed)
+            Ok(StoredChange { existed, published })
         });
         apply.await.map_err(|_| unacknowledged(None))?
     }

@@ -107,3 +107,57 @@ async fn a_disconnected_blocked_client_of_a_follower_consumes_nothing() {
     producer.line("RPUSH jobs x").await;
     assert_eq!(producer.line("LLEN jobs").await, Reply::Int(1));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_returns_runs_no_command_of_a_deleted_user() {
+    let mut store = Store::three_nodes().await;
+    store.require_login().await;
+    store.create_user("leaver", &["read", "write"]).await;
+    let leader = store.leader(0).await;
+    let follower = store.follower(0).await;
+    store.stop_node(follower).await;
+    let deleted = store
+        .send(leader, "DELETE", "/v1/users/leaver", &[], b"")
+        .await;
+    assert_eq!(deleted.status, 204);
+    // Without the other nodes, the follower cannot learn of that.
+    let others = store.running_nodes();
+    store.stop_nodes(&others).await;
+    store.try_start(follower).await.unwrap();
+    let mut writer = store.resp_as(follower, "leaver").await;
+    let mut stale_reader = store.resp_as(follower, "leaver").await;
+    assert_eq!(stale_reader.line("READONLY").await, ok());
+    assert_eq!(stale_reader.line("EXISTS key").await, Reply::Int(0));
+
+    writer.send(b"SET key value\r\n").await;
+    store.start_nodes(&others).await;
+    assert_ne!(writer.next().await, Some(ok()));
+    store.ready(follower).await;
+    assert_eq!(
+        store.resp(follower).await.line("EXISTS key").await,
+        Reply::Int(0)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_that_is_stored_is_shown_although_a_shard_is_down() {
+    let mut store = Store::split_at_m([1, 1]).await;
+    store.require_login().await;
+    store.stop_shard(1).await;
+    let body = br#"{"grants":["read"],"new_token":"label"}"#;
+    let created = store.send((0, 0), "PUT", "/v1/users/app", &[], body).await;
+    assert_eq!(created.status, 200, "{}", created.text());
+    let created = created.json();
+    assert!(created["warning"].as_str().unwrap().contains("shard 1"));
+    let bearer = format!("Bearer {}", created["token"].as_str().unwrap());
+    let read = store
+        .send(
+            (0, 0),
+            "GET",
+            "/v1/keys/a",
+            &[("authorization", &bearer)],
+            b"",
+        )
+        .await;
+    assert_eq!(read.status, 404);
+}
