@@ -12,6 +12,7 @@ import { errorOf, FirnError, OutcomeUnknown } from './errors.js';
 import { Flight, type Plan } from './flight.js';
 import type { Op } from './op.js';
 import { isRetried, leavesDoubt } from './policy.js';
+import { newIdempotencyKey } from './random.js';
 import { type Failure, Retries } from './retry.js';
 import type { Session } from './session.js';
 import { hasPassed, sleep } from './time.js';
@@ -112,7 +113,7 @@ export class Call {
   private chooseKey(): string | undefined {
     const { ownKey } = this.work;
     if (ownKey === undefined) {
-      return hasPassed(this.session.route.keylessUntil) ? this.session.newIdempotencyKey() : undefined;
+      return hasPassed(this.session.route.keylessUntil) ? newIdempotencyKey() : undefined;
     }
     if (typeof ownKey !== 'string' || !VALID_OWN_KEY.test(ownKey)) {
       throw new TypeError('idempotencyKey must be a string of 1 to 255 printable ASCII characters');

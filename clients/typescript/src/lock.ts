@@ -11,6 +11,7 @@ import { showKey } from './key-text.js';
 import { get, writeKey } from './keys.js';
 import { type Claim, LockWait } from './lock-wait.js';
 import { keyOp, type Op, putOp } from './op.js';
+import { uniqueId } from './random.js';
 import { Backoff, Notifier, pauseAfter, Stopwatch } from './time.js';
 import { traced, untraced } from './tracing.js';
 import type { Transaction } from './transaction.js';
@@ -90,7 +91,7 @@ export class Lock {
     if (!(ttlMs > 0)) throw new TypeError('a lock needs a positive ttlMs');
     // The caller may reuse its buffer or its array.
     const ownKey = typeof key === 'string' ? key : new Uint8Array(keyBytes(key));
-    const holder = crypto.randomUUID();
+    const holder = uniqueId();
     const take = (batch: Batch) => Lock.create(claim, batch, options);
     const claim: Claim<Lock> = { transport, path, key: ownKey, holder, take };
     let lock = waitMs > 0 ? await new LockWait(claim, waitMs).finish() : undefined;

@@ -6,6 +6,7 @@ import { Exchange, type Timer } from './exchange.js';
 import { sendGroup } from './group.js';
 import { LockLines } from './lock-line.js';
 import { hasOwnDispatcher, hasOwnFetch, nodeWire } from './node.js';
+import { randomId } from './random.js';
 import { Budget, Route } from './retry.js';
 import { Prober } from './silence.js';
 import { Turns } from './turns.js';
@@ -15,7 +16,6 @@ import { fetchWire, type Message, type Wire } from './wire.js';
 
 const DEFAULT_TIMEOUT_MS = 30_000;
 const DEFAULT_CONNECTIONS = 60;
-const ID_DIGITS = 16;
 
 export interface Settings {
   /** For each call with its retries. Default: 30 seconds, and up to 5 minutes in a queue that moves. */
@@ -50,8 +50,6 @@ export class Session {
   readonly lockLines = new LockLines();
   lastAttempt = 0;
   private knownId: string | undefined;
-  private keyPrefix: string | undefined;
-  private lastKey = 0;
   // Hidden from `console.log`.
   readonly #headers: Record<string, string>;
 
@@ -85,13 +83,6 @@ export class Session {
     return this.knownId;
   }
 
-  /** A random prefix of 128 bits and a counter are as unique as a UUID for each write, and cheaper. */
-  newIdempotencyKey(): string {
-    this.keyPrefix ??= randomId() + randomId();
-    this.lastKey++;
-    return `${this.keyPrefix}-${this.lastKey}`;
-  }
-
   /** Sends a request once. */
   send(address: number, message: Message, timer: Timer, attempt?: AttemptHeaders): Exchange {
     const headers = Object.assign({}, this.#headers, message.headers);
@@ -104,10 +95,6 @@ export class Session {
     const { method, target, body, isAlone } = message;
     return new Exchange(this.wires[address], { method, target, body, headers, isAlone }, timer);
   }
-}
-
-export function randomId(): string {
-  return crypto.getRandomValues(new BigUint64Array(1))[0].toString(16).padStart(ID_DIGITS, '0');
 }
 
 function wireOf(base: string, settings: Settings): Wire {

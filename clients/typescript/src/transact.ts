@@ -7,8 +7,8 @@
  */
 
 import { ConditionFailed, hasCode } from './errors.js';
+import { randomId } from './random.js';
 import { freeSnapshot } from './range.js';
-import { randomId } from './session.js';
 import { Backoff, sleep } from './time.js';
 import { Transaction } from './transaction.js';
 import type { Transport } from './transport.js';

@@ -1,6 +1,5 @@
 //! Randomized pauses between attempts, and the random identifiers of writes and locks.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -8,14 +7,20 @@ use firn_api::code::Code;
 const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Returns 64 random bits. Each `RandomState` has its own hash key, derived from 128 random bits of the operating
-/// system. Hashing the process ID keeps a forked child from repeating its parent's numbers.
-pub(crate) fn random() -> u64 {
-    RandomState::new().hash_one(std::process::id())
+/// Returns 128 random bits of the kernel. A generator inside the process would give the same numbers to its forks, and
+/// to all copies that are restored from a snapshot of its memory.
+pub(crate) fn random_128() -> u128 {
+    let mut bytes = [0; size_of::<u128>()];
+    #[allow(
+        clippy::expect_used,
+        reason = "without random numbers, a `HashMap` panics too"
+    )]
+    getrandom::fill(&mut bytes).expect("the operating system has no random numbers");
+    u128::from_le_bytes(bytes)
 }
 
-pub(crate) fn random_128() -> u128 {
-    u128::from(random()) << u64::BITS | u128::from(random())
+pub(crate) fn random() -> u64 {
+    random_128() as u64
 }
 
 /// 128 random bits in hexadecimal.

@@ -478,3 +478,16 @@ test('a renewal leaves a silent node after a twentieth of the TTL, whoever else 
   await store.pass(3000, 25);
   assert.deepEqual(await store.take(), []);
 });
+
+test('copies of a process have their own idempotency keys', async (context) => {
+  // Each copy has the same state of the generator, and only the clocks differ.
+  context.mock.method(crypto, 'getRandomValues', (array) => array);
+  const store = new ScriptedStore(context);
+  const prefixes = new Set();
+  for (const key of 'ab') {
+    store.jump(0.001);
+    track(store.db.put(key, '1'));
+    prefixes.add((await store.takeOne()).url.searchParams.get('idempotency_key').split('-')[0]);
+  }
+  assert.equal(prefixes.size, 2);
+});

@@ -12,11 +12,13 @@ import threading
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from unittest.mock import Mock, patch
 
 import uvloop
 from firn_client import AsyncClient, Batch, Client, FirnError, Json, OutcomeUnknown
 from firn_client._dispatcher import Dispatcher
+from firn_client._fork import this_process
 from firn_client._retry import Route
 from firn_client._silence import Silence
 from mock_store import WAIT_SECONDS, MockStore, problem
@@ -570,6 +572,17 @@ class RealStore(ForkCase):
             self.in_child(work)
             self.db.put("a", "after")
             self.assertEqual(self.db.get("a").text(), "after")
+
+    def test_copies_of_a_process_have_their_own_idempotency_keys(self):
+        """Like copies that are restored from one snapshot, these children have the process ID of their origin."""
+        self.enterContext(patch("firn_client._session.this_process", return_value=this_process()))
+        for few_calls in [FEW, 0]:
+            db = self.enterContext(Client(SERVER))
+            db._inner._transport.sessions.current().wire.require_usable = lambda: None
+            for value in "12":
+                with patch("firn_client._dispatcher._FEW_CALLS", few_calls):
+                    self.in_child(partial(db.put, "a", value))
+                self.assertEqual(self.proxied.get("a").text(), value)
 
     def test_renewals_pass_a_burst_and_share_no_group_with_it(self):
         store = self.enterContext(MockStore())

@@ -15,7 +15,7 @@ from ._group import Member, NotRun, Outcome
 from ._http import Request
 from ._ops import Op
 from ._policy import Policy, Start, is_final
-from ._retry import Attempt, Failure, Retries
+from ._retry import Attempt, Failure, Retries, random_key
 from ._session import Session
 from ._time import Stopwatch
 from ._wire import Plan
@@ -52,6 +52,7 @@ class Call:
         self._is_write = False
         self._is_repeatable = True
         self._key_kind: Literal["random", "own", "none"] = "none"
+        # A random key is drawn when the first attempt is sent.
         self._key: str | None = None
         # The queue whose connection this call has.
         self._connection_of: Queue | None = None
@@ -65,7 +66,6 @@ class Call:
             self._key = own_key
         elif time.monotonic() >= self._session.route.keyless_until:
             self._key_kind = "random"
-            self._key = self._session.new_idempotency_key()
         else:
             self._is_repeatable = False
         return self
@@ -76,7 +76,9 @@ class Call:
             calls.add(self)
             while True:
                 if not isinstance(self._subject, Request) and (queue := self._queue_to_join()):
-                    outcome = await self._send_in_group(self._subject, queue)
+                    member = self._member(self._subject)
+                    outcome = await self._send_in_group(member, self._subject.size, queue)
+                    self._key = member.key
                 else:
                     outcome = await self._send_alone()
                 if isinstance(outcome, Failure):
@@ -103,13 +105,14 @@ class Call:
             return dispatcher.renewals
         return dispatcher.writes if self._is_write else dispatcher.gets
 
-    def _send_in_group(self, op: Op, queue: Queue) -> Awaitable[Outcome]:
-        session = self._session
-        json = op.in_group()
-        if self._key is not None:
-            json["idempotency_key"] = self._key
-        member = Member(json, self._deadline, session.workers.wakeup())
-        group = session.groups.join(queue, self._plan(), member, op.size)
+    def _needs_key(self) -> bool:
+        return self._is_write and self._is_repeatable and self._key is None
+
+    def _member(self, op: Op) -> Member:
+        return Member(op.in_group(), self._key, self._needs_key(), self._deadline, self._session.workers.wakeup())
+
+    def _send_in_group(self, member: Member, size: int, queue: Queue) -> Awaitable[Outcome]:
+        group = self._session.groups.join(queue, self._plan(), member, size)
         return group.outcome_of(member)
 
     async def _send_alone(self) -> Any:
@@ -148,6 +151,8 @@ class Call:
         half_of_timeout = self._limits.timeout / 2
         if half_of_timeout < _SERVER_MAX_WAIT:
             request.headers.setdefault("KV-Max-Wait", str(int(half_of_timeout * 1000)))
+        if self._needs_key():
+            self._key = random_key()
         if self._key is None:
             return request
         # A server that knows no idempotency keys refuses the query parameter, but would ignore the header.

@@ -24,7 +24,7 @@ from ._dispatcher import Dispatcher, Queue
 from ._errors import FirnError, copy_of, error_of
 from ._http import Connection, no_response, post
 from ._policy import RETRIED
-from ._retry import Attempt, Failure
+from ._retry import Attempt, Failure, random_key
 from ._wakeups import Wakeup
 from ._wire import Plan, Wire
 from ._workers import Workers
@@ -48,12 +48,16 @@ Outcome = Line | Failure | NotRun
 
 
 class Member:
-    """One attempt of a call. `op` is its JSON in the request."""
+    """One attempt of a call. `op` is its JSON in the request, and `key` its idempotency key."""
 
-    __slots__ = ("op", "deadline", "wakeup", "is_sent", "has_left", "outcome")
+    __slots__ = ("op", "key", "needs_key", "deadline", "wakeup", "is_sent", "has_left", "outcome")
 
-    def __init__(self, op: dict[str, object], deadline: Deadline, wakeup: Wakeup) -> None:
+    def __init__(
+        self, op: dict[str, object], key: str | None, needs_key: bool, deadline: Deadline, wakeup: Wakeup
+    ) -> None:
         self.op = op
+        self.key = key
+        self.needs_key = needs_key
         self.deadline = deadline
         self.wakeup = wakeup
         self.is_sent = False
@@ -165,6 +169,8 @@ class Group:
     def _board(self) -> list[dict[str, object]]:
         """Marks the members that still wait as sent, and returns their operations."""
         ops: list[dict[str, object]] = []
+        # Random bytes for each write would cost a system call.
+        key_prefix = random_key()
         with self._dispatcher.mutex:
             for member in self._members:
                 if member.has_left or member.wakeup.is_cancelled():
@@ -172,6 +178,10 @@ class Group:
                 if not member.deadline.allows_attempt():
                     member.settle(NotRun.OUT_OF_TIME)
                     continue
+                if member.needs_key:
+                    member.key = f"{key_prefix}-{len(ops)}"
+                if member.key is not None:
+                    member.op["idempotency_key"] = member.key
                 member.is_sent = True
                 self._unanswered[len(ops)] = member
                 ops.append(member.op)

@@ -1,6 +1,7 @@
 """Connects the retry policy to the clocks, and to what the calls of a client share. All times are in seconds."""
 
 import logging
+import os
 import random
 import ssl
 import time
@@ -12,6 +13,7 @@ from ._errors import FirnError
 from ._policy import RETRIED, Decision, FailedAttempt, Policy
 from ._time import Stopwatch
 
+_KEY_BYTES = 16
 _MOST_TOKENS = 60.0
 _TOKENS_PER_SECOND = 10.0
 _TOKENS_PER_SUCCESS = 0.1
@@ -21,6 +23,11 @@ _FALLBACK_PERIOD = 10.0
 # Only the code of an error is logged, since its message may contain a key.
 _log = logging.getLogger("firn_client")
 _log.addHandler(logging.NullHandler())
+
+
+def random_key() -> str:
+    """Draws an idempotency key from the kernel. Copies of a snapshotted process would share any state of ours."""
+    return os.urandom(_KEY_BYTES).hex()
 
 
 class Budget:

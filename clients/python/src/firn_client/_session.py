@@ -1,8 +1,6 @@
 """What a client has once for each process and event loop. Forks that shared a connection would swap their replies."""
 
 import asyncio
-import itertools
-import os
 import ssl
 
 from ._dispatcher import Dispatcher
@@ -18,8 +16,6 @@ from ._turns import Turns
 from ._wire import Wire
 from ._workers import workers_of
 
-_KEY_PREFIX_BYTES = 16
-
 
 class Session:
     def __init__(self, io: Io, wire: Wire, connections: int) -> None:
@@ -31,13 +27,7 @@ class Session:
         self.groups = Groups(self.dispatcher, wire, self.workers)
         self.turns = Turns()
         self.lock_lines = Lines(io)
-        self._key_prefix = os.urandom(_KEY_PREFIX_BYTES).hex()
-        self._key_numbers = itertools.count()
         self._guards = [io.at_loop_end(pool.close_all) for pool in wire.pools]
-
-    def new_idempotency_key(self) -> str:
-        """Random bytes for each write would cost a system call."""
-        return f"{self._key_prefix}-{next(self._key_numbers)}"
 
 
 class Sessions:

@@ -81,7 +81,7 @@ pub(super) struct SendRecord {
     /// When the client had last received a reply, as of the time the group was sent.
     pub(super) answered_at: Instant,
     /// A random number. The call at position `n` in the group gets the idempotency key `first_key + n`. A random key
-    /// for each call would take a fifth of the client's time, because each needs system calls to be safe after a fork.
+    /// for each call would take a fifth of the client's time, because each needs a system call.
     pub(super) first_key: u128,
 }
 
