@@ -7,7 +7,7 @@ import type { Op } from './op.js';
 import { concernsOnlySomeKeys, isRetried } from './policy.js';
 import { traced } from './tracing.js';
 import type { Transport } from './transport.js';
-import { fromBinary, Json, type KeyLike, type Value, valueBytes } from './values.js';
+import { fromBinary, Json, type KeyLike, readMember, type Value, valueBytes } from './values.js';
 
 const FULL_BATCH_OPS = 1000;
 /** In JSON, such a batch stays below 1 MiB, which is nginx's default limit for a body. */
@@ -17,6 +17,9 @@ const FULL_BATCH_BYTES = 512 * 1024;
 export interface BulkFailure {
   key: Uint8Array;
   op: 'put' | 'delete';
+  /** A delete has none. */
+  value?: Value;
+  ttlMs?: number;
   /** What the same write would have thrown by itself. After an `OutcomeUnknown`, it may have been applied. */
   error: unknown;
 }
@@ -24,6 +27,8 @@ export interface BulkFailure {
 export interface Part {
   /** As binary strings. */
   readonly keys: ReadonlySet<string>;
+  /** The number of writes. */
+  readonly length: number;
   /** Returns the writes that have failed, and never throws. */
   send(transport: Transport, path: string): Promise<BulkFailure[]>;
 }
@@ -31,6 +36,7 @@ export interface Part {
 /** A put whose value travels as plain bytes. */
 export class LargePut implements Part {
   readonly keys: ReadonlySet<string>;
+  readonly length = 1;
   private readonly key: Uint8Array;
   private readonly value: Value;
 
@@ -51,7 +57,7 @@ export class LargePut implements Part {
       await traced(operation, () => put(transport, path, this.key, this.value, { ttlMs: this.ttlMs }));
       return [];
     } catch (error) {
-      return [{ key: this.key, op: 'put', error }];
+      return [{ key: this.key, op: 'put', value: this.value, ttlMs: this.ttlMs, error }];
     }
   }
 }
@@ -63,6 +69,10 @@ export class BatchPart implements Part {
   /** The key of each operation. */
   private readonly opKeys: string[] = [];
   private bytes = 0;
+
+  get length(): number {
+    return this.opKeys.length;
+  }
 
   put(key: KeyLike, binaryKey: string, value: Value, ttlMs: number | undefined, valueLength: number): void {
     this.batch.put(key, value, { ttlMs });
@@ -128,6 +138,15 @@ async function sendInOrder(transport: Transport, path: string, binaryKey: string
   return failures;
 }
 
-function failureOf({ op }: Op, binaryKey: string, error: unknown): BulkFailure {
-  return { key: fromBinary(binaryKey), op: op === 'put' ? 'put' : 'delete', error };
+function failureOf(op: Op, binaryKey: string, error: unknown): BulkFailure {
+  const key = fromBinary(binaryKey);
+  if (op.op !== 'put') return { key, op: 'delete', error };
+  const ttlMs = typeof op.ttl === 'string' ? parseFloat(op.ttl) : undefined;
+  return { key, op: 'put', value: valueOf(op), ttlMs, error };
+}
+
+/** The caller's own buffer may have been reused since. */
+function valueOf({ type, value, value_b64 }: Op): Value {
+  if (type === 'json') return Object.assign(new Json(null), { text: value });
+  return value ?? readMember(undefined, value_b64);
 }

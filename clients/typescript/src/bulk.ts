@@ -10,25 +10,31 @@
  * 2. Parts start in order, and none starts while an unfinished one has any of its keys. For example, if the first has
  *    `put('a')` and the second `delete('a')`, the second waits even for the retries of the first.
  * 3. Each write that was accepted is applied, or is reported as a failure.
+ * 4. A part that is not full has a timer, which seals it. That also keeps the process running until the part is sent.
  */
 
 import { BatchPart, type BulkFailure, LargePut, type Part } from './bulk-part.js';
 import { FirnError } from './errors.js';
 import { Fifo } from './fifo.js';
 import { showKey } from './key-text.js';
-import { atEndOfTurn } from './time.js';
+import { atEndOfTurn, startTimer, type TimerId } from './time.js';
 import type { Transport } from './transport.js';
+import { countUnsettled } from './unsettled.js';
 import { checkNames, Json, type KeyLike, toBinary, type Value } from './values.js';
 
 export type { BulkFailure };
 
 const MOST_IN_FLIGHT = 4;
+const LONGEST_DELAY_MS = 1000;
 /** From this size on, a request of its own costs a value less than its encoding as JSON. */
 const LARGE_VALUE_BYTES = 32 * 1024;
 
 export interface BulkWriterOptions {
-  /** Gets each failed write. Without it, the next call of the writer throws `BulkWriteFailed`. */
-  onFailure?: (failure: BulkFailure) => void;
+  /**
+   * Gets each failed write. Without it, the next call of the writer throws `BulkWriteFailed`. `flush` and `close` await
+   * its result, so it must not await them.
+   */
+  onFailure?: (failure: BulkFailure) => unknown;
 }
 
 /** Writes of a bulk writer have failed. Each failure is in only one such error. */
@@ -49,6 +55,7 @@ export class BulkWriteFailed extends FirnError {
 interface Job {
   part: Part;
   start: PromiseWithResolvers<void>;
+  /** Comes when the part's failures have been reported. */
   end: PromiseWithResolvers<void>;
 }
 
@@ -56,8 +63,10 @@ interface Job {
 export class BulkWriter {
   private readonly onFailure: BulkWriterOptions['onFailure'];
   private open = new BatchPart();
+  private timer: TimerId | undefined;
   private readonly waiting = new Fifo<Job>();
   private readonly inFlight = new Set<Job>();
+  private readonly unfinished = new Set<Job>();
   private lastJob: Job | undefined;
   private failures: BulkFailure[] = [];
   private isClosed = false;
@@ -84,25 +93,25 @@ export class BulkWriter {
     if (bytes >= LARGE_VALUE_BYTES) {
       const part = new LargePut(binaryKey, value, options.ttlMs);
       if (this.open.keys.has(binaryKey)) this.seal();
+      countUnsettled(1);
       this.submit(part);
       return this.waitForRoom();
     }
     this.open.put(key, binaryKey, value, options.ttlMs, bytes);
-    return this.sealIfFull();
+    return this.onCollected();
   }
 
   /** Like `put`. */
   async delete(key: KeyLike): Promise<void> {
     this.requireUsable();
     this.open.delete(key, toBinary(key));
-    return this.sealIfFull();
+    return this.onCollected();
   }
 
   /** Resolves when all earlier writes have been applied or reported. */
   async flush(): Promise<void> {
     this.seal();
-    await this.lastJob?.start.promise;
-    await Promise.all([...this.inFlight].map((job) => job.end.promise));
+    await Promise.all([...this.unfinished].map((job) => job.end.promise));
     this.throwFailures();
   }
 
@@ -126,10 +135,13 @@ export class BulkWriter {
     const { failures } = this;
     if (failures.length === 0) return;
     this.failures = [];
+    countUnsettled(-failures.length);
     throw new BulkWriteFailed(failures);
   }
 
-  private sealIfFull(): Promise<void> | undefined {
+  private onCollected(): Promise<void> | undefined {
+    countUnsettled(1);
+    this.timer ??= startTimer(() => this.seal(), LONGEST_DELAY_MS);
     if (this.open.isFull()) {
       this.seal();
       return this.waitForRoom();
@@ -140,6 +152,8 @@ export class BulkWriter {
 
   private seal(): void {
     if (this.open.keys.size === 0) return;
+    clearTimeout(this.timer);
+    this.timer = undefined;
     this.submit(this.open);
     this.open = new BatchPart();
   }
@@ -147,6 +161,7 @@ export class BulkWriter {
   private submit(part: Part): void {
     this.lastJob = { part, start: Promise.withResolvers(), end: Promise.withResolvers() };
     this.waiting.push(this.lastJob);
+    this.unfinished.add(this.lastJob);
     this.startJobs();
   }
 
@@ -176,22 +191,28 @@ export class BulkWriter {
   }
 
   private async run(job: Job): Promise<void> {
-    for (const failure of await job.part.send(this.transport, this.path)) this.report(failure);
+    const failures = await job.part.send(this.transport, this.path);
+    countUnsettled(failures.length - job.part.length);
+    const reports = failures.map((failure) => this.report(failure));
+    // A callback may be waiting for room in this writer.
     this.inFlight.delete(job);
-    job.end.resolve();
     this.startJobs();
+    await Promise.all(reports);
+    this.unfinished.delete(job);
+    job.end.resolve();
   }
 
-  private report(failure: BulkFailure): void {
+  private async report(failure: BulkFailure): Promise<void> {
     const { onFailure } = this;
     if (!onFailure) {
       this.failures.push(failure);
       return;
     }
     try {
-      onFailure(failure);
+      await onFailure(failure);
+      countUnsettled(-1);
     } catch (error) {
-      // Nobody awaits this function, so the next call of the writer reports both errors.
+      // The next call of the writer reports both errors.
       const both = new AggregateError([failure.error, error], `onFailure threw ${String(error)}`);
       this.failures.push({ ...failure, error: both });
     }

@@ -10,55 +10,31 @@
 //! 2. The writer holds at most [`MAX_IN_FLIGHT`] batches, and the one that it is filling.
 //! 3. Each write is either applied or reported as a [`BulkFailure`].
 
+mod batch;
 mod failure;
 mod send;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
+use tokio::sync::Semaphore;
 
+use crate::bulk::batch::{Batch, Offer};
 pub use crate::bulk::failure::{BulkError, BulkFailure, WriteKind};
-use crate::bulk::send::{MIN_LONE_VALUE_BYTES, Write, failures_of, send};
+use crate::bulk::send::{MIN_LONE_VALUE_BYTES, Write, failures_of};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind};
 use crate::key::AsKey;
 
-const MAX_BATCH_WRITES: usize = 1_000;
-/// A batch is sent once its keys and values have this size. In JSON, it then stays below 1 MiB, which is nginx's
-/// default limit for a body.
-const MAX_BATCH_BYTES: usize = 512 << 10;
 const MAX_IN_FLIGHT: usize = 4;
-
-/// Writes that are sent together.
-#[derive(Default)]
-struct Buffer {
-    writes: Vec<Write>,
-    /// The hashes of the keys, to detect batches that write the same key. A collision only causes an unnecessary wait.
-    keys: HashSet<u64>,
-    bytes: usize,
-    /// Whether it holds one large value, which is sent as a plain put.
-    is_lone: bool,
-}
-
-impl Buffer {
-    fn is_full(&self) -> bool {
-        self.is_lone || self.writes.len() >= MAX_BATCH_WRITES || self.bytes >= MAX_BATCH_BYTES
-    }
-}
-
-/// A batch that is in flight. Dropping this does not cancel the task that sends the batch.
-struct InFlight {
-    writes: Arc<Vec<Write>>,
-    keys: HashSet<u64>,
-    task: JoinHandle<Vec<BulkFailure>>,
-}
 
 pub(crate) type Callback = Box<dyn FnMut(BulkFailure) + Send>;
 
@@ -68,15 +44,15 @@ pub(crate) type Callback = Box<dyn FnMut(BulkFailure) + Send>;
 /// in order, except that one whose outcome is unknown may be applied late. Those of different keys have no order, and
 /// are not atomic.
 ///
-/// A writer that is dropped sends its remaining writes in the background, for as long as the runtime lives. Only
-/// [`on_failure`](Self::on_failure) can then report their failures.
+/// A writer that is dropped sends its remaining writes in the background, for as long as the runtime lives. Their
+/// failures go to [`on_failure`](Self::on_failure), or else cause a warning on stderr.
 #[must_use = "a bulk writer reports its last failures only if it is closed"]
 pub struct BulkWriter {
     client: Client,
     hasher: RandomState,
-    buffer: Buffer,
-    /// The oldest comes first.
-    in_flight: VecDeque<InFlight>,
+    /// The oldest comes first. Only the last one can be open.
+    batches: VecDeque<Batch>,
+    in_flight: Arc<Semaphore>,
     /// The failures that the writer's next call will return.
     failures: Vec<BulkFailure>,
     on_failure: Option<Callback>,
@@ -88,15 +64,14 @@ pub struct BulkWriter {
 impl std::fmt::Debug for BulkWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("BulkWriter")
-            .field("buffered_writes", &self.buffer.writes.len())
-            .field("batches_in_flight", &self.in_flight.len())
+            .field("batches", &self.batches.len())
             .finish_non_exhaustive()
     }
 }
 
 impl Client {
     /// Returns a writer for many puts and deletes from one loop, in this client's namespace. It sends them in batches
-    /// of 1,000 writes or 512 KiB, up to four at once.
+    /// of 1,000 writes or 512 KiB, up to four at once. A batch that is not full is sent after a second.
     ///
     /// ```
     /// # firn_testkit::example::server().run(async |client| {
@@ -113,8 +88,8 @@ impl Client {
         BulkWriter {
             client: self.clone(),
             hasher: RandomState::new(),
-            buffer: Buffer::default(),
-            in_flight: VecDeque::new(),
+            batches: VecDeque::new(),
+            in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             failures: Vec::new(),
             on_failure: None,
             is_in_background: false,
@@ -164,10 +139,7 @@ impl BulkWriter {
     /// # Errors
     /// Lists the writes that have failed since the last error. The writer remains usable.
     pub async fn flush(&mut self) -> Result<(), BulkError> {
-        self.send_buffer().await;
-        while !self.in_flight.is_empty() {
-            self.finish_batch(0).await;
-        }
+        self.finish_all().await;
         self.take_failures()
     }
 
@@ -180,60 +152,69 @@ impl BulkWriter {
     }
 
     async fn add(&mut self, write: Write) -> Result<(), BulkError> {
+        let key_hash = self.hasher.hash_one(&write.key);
         let is_large = write.value_bytes() >= MIN_LONE_VALUE_BYTES;
-        // The buffer is full here only if the previous call was cancelled.
-        if is_large || self.buffer.is_full() {
-            self.send_buffer().await;
+        let offer = match self.batches.back() {
+            Some(last) if !is_large => last.offer(write, key_hash),
+            _ => Offer::Refused(write),
+        };
+        let has_sealed = is_large || matches!(offer, Offer::Filled);
+        if let Offer::Refused(write) = offer {
+            self.open_batch(write, key_hash).await;
         }
-        self.buffer.is_lone = is_large;
-        self.buffer.keys.insert(self.hasher.hash_one(&write.key));
-        self.buffer.bytes += write.key.len() + write.value_bytes();
-        self.buffer.writes.push(write);
-        if self.buffer.is_full() {
-            self.send_buffer().await;
+        if has_sealed {
+            self.seal();
             // Yield to the sending task. On a single-threaded runtime, that task would otherwise not run until the
             // writer is full.
             tokio::task::yield_now().await;
         }
-        while let Some(index) = self.in_flight.iter().position(InFlight::is_finished) {
+        while let Some(index) = self.batches.iter().position(|it| it.task.is_finished()) {
             self.finish_batch(index).await;
         }
         self.take_failures()
     }
 
-    /// Waits until the buffer may be sent, and starts a task that sends it. Cancel safe.
-    async fn send_buffer(&mut self) {
-        if self.buffer.writes.is_empty() {
-            return;
-        }
-        for index in (0..self.in_flight.len()).rev() {
-            if !self.in_flight[index].keys.is_disjoint(&self.buffer.keys) {
-                self.finish_batch(index).await;
-            }
-        }
-        if self.in_flight.len() >= MAX_IN_FLIGHT {
+    /// Waits until there is room for another batch, and opens it. Cancel safe.
+    async fn open_batch(&mut self, write: Write, key_hash: u64) {
+        self.seal();
+        if self.batches.len() > MAX_IN_FLIGHT {
             self.finish_batch(0).await;
         }
-        let buffer = std::mem::take(&mut self.buffer);
-        let writes = Arc::new(buffer.writes);
-        let span = self.client.span("batch").with_batch_size(writes.len());
-        let task = tokio::spawn(send(self.client.untraced(), Arc::clone(&writes), span));
-        self.in_flight.push_back(InFlight {
-            writes,
-            keys: buffer.keys,
-            task,
-        });
+        let in_flight = Arc::clone(&self.in_flight);
+        let batch = Batch::open(
+            &self.client,
+            write,
+            key_hash,
+            self.batches.iter(),
+            in_flight,
+        );
+        self.batches.push_back(batch);
+    }
+
+    fn seal(&self) {
+        if let Some(last) = self.batches.back() {
+            last.seal();
+        }
+    }
+
+    /// Cancel safe.
+    async fn finish_all(&mut self) {
+        self.seal();
+        while !self.batches.is_empty() {
+            self.finish_batch(0).await;
+        }
     }
 
     /// Waits for a batch, and reports its failures. Cancel safe.
     async fn finish_batch(&mut self, index: usize) {
-        let batch = &mut self.in_flight[index];
-        let failures = match (&mut batch.task).await {
-            Ok(failures) => failures,
-            // The runtime that was sending the batch has shut down.
-            Err(error) => failures_of(&batch.writes, &Error::new(ErrorKind::Unknown, error)),
-        };
-        self.in_flight.remove(index);
+        let batch = &mut self.batches[index];
+        let outcome = (&mut batch.task).await;
+        let failures = outcome.unwrap_or_else(|_| failures_without_runtime(batch));
+        self.batches.remove(index);
+        self.report(failures);
+    }
+
+    fn report(&mut self, failures: Vec<BulkFailure>) {
         match &mut self.on_failure {
             Some(callback) => failures.into_iter().for_each(callback),
             None => self.failures.extend(failures),
@@ -250,40 +231,33 @@ impl BulkWriter {
     }
 }
 
-impl InFlight {
-    fn is_finished(&self) -> bool {
-        self.task.is_finished()
-    }
+fn failures_without_runtime(batch: &Batch) -> Vec<BulkFailure> {
+    let detail = "the bulk writer has no runtime that could finish its writes";
+    failures_of(batch.seal(), &Error::new(ErrorKind::Unknown, detail))
 }
 
 impl Drop for BulkWriter {
     fn drop(&mut self) {
-        let is_done = self.buffer.writes.is_empty() && self.in_flight.is_empty();
-        if is_done {
-            return;
-        }
-        if !self.is_in_background
+        self.seal();
+        if !self.batches.is_empty()
+            && !self.is_in_background
             && let Ok(runtime) = Handle::try_current()
         {
             let mut successor = self.client.bulk_writer();
             std::mem::swap(self, &mut successor);
             successor.is_in_background = true;
-            runtime.spawn(successor.close());
+            runtime.spawn(async move { successor.finish_all().await });
             return;
         }
-        let Some(callback) = &mut self.on_failure else {
-            return;
-        };
-        let detail = "the bulk writer was dropped without a runtime that could finish its writes";
-        let unknown = Error::new(ErrorKind::Unknown, detail);
-        for batch in &self.in_flight {
-            failures_of(&batch.writes, &unknown)
-                .into_iter()
-                .for_each(&mut *callback);
+        while let Some(mut batch) = self.batches.pop_front() {
+            let outcome = Pin::new(&mut batch.task).poll(&mut Context::from_waker(Waker::noop()));
+            match outcome {
+                Poll::Ready(Ok(failures)) => self.report(failures),
+                _ => self.report(failures_without_runtime(&batch)),
+            }
         }
-        let unsent = Error::new(ErrorKind::Usage, detail);
-        failures_of(&self.buffer.writes, &unsent)
-            .into_iter()
-            .for_each(callback);
+        if let Err(error) = self.take_failures() {
+            error.warn();
+        }
     }
 }

@@ -1,9 +1,12 @@
 // Tests of the bulk writer, on a scripted store and on a server. The setup is that of client.test.mjs.
 
 import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { text as readText } from 'node:stream/consumers';
 import { test } from 'node:test';
+import { isDeepStrictEqual } from 'node:util';
 
-import { importInstalled, ScriptedStore, settle, times, track } from './support.mjs';
+import { importInstalled, ScriptedStore, settle, startProgram, times, track } from './support.mjs';
 
 const { BulkWriteFailed, Client, Json, OutcomeUnknown } = await importInstalled();
 const { SERVER, PROXY } = process.env;
@@ -215,4 +218,66 @@ test('a signal ends a writer, which reports what it had accepted', async (contex
   await assert.rejects(writer.put('refused', '1'), (reason) => reason === 'stop');
   await writer.close();
   assert.deepEqual(errors.map((error) => error.code ?? error).sort(), ['outcome_unknown', 'stop']);
+});
+
+test('a batch that is not full is sent after a second', async (context) => {
+  const store = new ScriptedStore(context);
+  const writer = store.db.bulkWriter();
+  for (const keys of ['ab', 'cd']) {
+    for (const key of keys) {
+      await writer.put(key, '1');
+      await store.pass(500);
+    }
+    const batch = await store.takeOne();
+    assert.equal(batch.ops.map(({ key }) => key).join(''), keys);
+    batch.apply();
+  }
+  await writer.close();
+});
+
+/** Runs a program that does not close its writer, and returns what it has printed to stderr. */
+async function runWithoutClose(context, namespace, source) {
+  const start = `import { Client } from 'firn-client';
+    const writer = new Client('${SERVER}').namespace('${namespace}').bulkWriter();`;
+  const program = startProgram(context, start + source, { stdio: ['ignore', 'ignore', 'pipe'] });
+  const [printed] = await Promise.all([readText(program.stderr), once(program, 'exit')]);
+  return printed;
+}
+
+test('the writes are sent at exit', async (context) => {
+  const db = await emptyNamespace('exit');
+  const source = "for (let number = 0; number < 2500; number++) await writer.put(String(number), '');";
+  assert.deepEqual([await runWithoutClose(context, 'exit', source), await db.count()], ['', 2500]);
+});
+
+test('writes that fail at exit, or that process.exit cuts off, are reported', async (context) => {
+  for (const source of ["await writer.put('a', '');", "await writer.put('a', ''); process.exit();"]) {
+    assert.match(await runWithoutClose(context, 'missing', source), /bulk writer was not closed, and 1 write/);
+  }
+});
+
+test('close awaits the callback, and reports its rejection', async (context) => {
+  const store = new ScriptedStore(context);
+  const callback = Promise.withResolvers();
+  const writer = store.db.bulkWriter({ onFailure: () => callback.promise });
+  await writer.put('a', '1');
+  const closing = track(writer.close());
+  (await store.takeOne()).refuse('permission_denied');
+  await settle();
+  assert.equal(closing.hasEnded, false);
+  callback.reject('broken');
+  await settle();
+  assert.equal(closing.error.failures[0].error.errors[1], 'broken');
+});
+
+test('a failure has what is needed to repeat its write', async () => {
+  const failures = [];
+  const writer = new Client(SERVER).namespace('missing').bulkWriter({ onFailure: (failure) => failures.push(failure) });
+  const values = ['text', Uint8Array.of(255), new Json({ n: 1 }), new Uint8Array(LARGE_BYTES)];
+  for (const value of values) await writer.put('a', value, { ttlMs: 600_000 });
+  await writer.delete('a');
+  await writer.close();
+  const expected = [...values.map((value) => [value, 600_000]), [undefined, undefined]];
+  // A diff of the large value would take gigabytes.
+  assert.ok(isDeepStrictEqual(failures.map(({ value, ttlMs }) => [value, ttlMs]), expected));
 });

@@ -2,33 +2,172 @@
 
 import asyncio
 import gc
+import itertools
 import pickle
 import random
+import subprocess
+import sys
+import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
 from firn_client import AsyncClient, BulkWriteFailed, Client, Json, OutcomeUnknown
-from mock_store import problem
+from mock_store import WAIT_SECONDS, problem
 from test_client import DEAD, SERVER, keys, script
-from test_features import LARGE
+from test_features import LARGE, until
 from test_forks import ForkCase
 from test_groups import MockCase, always_group, later
 
 BATCH_OPS = 1000
 IN_FLIGHT = 4
 TOO_LONG_KEY = "k" * 100_000
+PROGRAMS_WITHOUT_CLOSE = {
+    "blocking": """
+writer = Client("{address}").bulk_writer()
+for number in range(2500):
+    writer.put(str(number), "")
+""",
+    "blocking, with a client that is closed": """
+with Client("{address}") as db:
+    writer = db.bulk_writer()
+    for number in range(2500):
+        writer.put(str(number), "")
+""",
+    "async": """
+async def main():
+    writer = AsyncClient("{address}").bulk_writer()
+    for number in range(2500):
+        await writer.put(str(number), "")
+asyncio.run(main())
+""",
+    "async, with a client that is closed": """
+async def main():
+    async with AsyncClient("{address}") as db:
+        writer = db.bulk_writer()
+        for number in range(2500):
+            await writer.put(str(number), "")
+asyncio.run(main())
+""",
+}
 
 
 def batches_of(count):
     return patch("firn_client._bulk._MOST_WRITES", count)
 
 
+def without_timer():
+    return patch("firn_client._bulk._LONGEST_DELAY_SECONDS", WAIT_SECONDS * 10)
+
+
+def run_program(source):
+    """Returns what the program has printed to stderr."""
+    program = f"import asyncio\nfrom firn_client import AsyncClient, Client\n{source}"
+    command = [sys.executable, "-c", program]
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=WAIT_SECONDS).stderr
+
+
+class Interrupter:
+    """Raises at one of the points where Python runs signal handlers: a function begins, or one in C has returned."""
+
+    def __init__(self, point):
+        self.points_left = point
+
+    def __call__(self, frame, event, argument):
+        if event in ("call", "c_return") and "firn_client" in frame.f_code.co_filename:
+            self.points_left -= 1
+            if self.points_left == 0:
+                raise KeyboardInterrupt
+
+
 def summary(failures):
     return sorted((failure.key, failure.op, failure.error.code) for failure in failures)
 
 
+class WithoutClose(ForkCase):
+    def test_a_batch_that_is_not_full_is_sent(self):
+        with self.db.bulk_writer() as writer:
+            for key in "de":
+                writer.put(key, "")
+                until(lambda key=key: self.db.get(key))
+
+    def test_an_async_batch_that_is_not_full_is_sent(self):
+        async def run():
+            async with AsyncClient(SERVER) as db, db.bulk_writer() as writer:
+                await writer.put("d", "")
+                await asyncio.to_thread(until, lambda: self.db.get("d"))
+
+        asyncio.run(run())
+
+    def test_cancelling_all_tasks_loses_no_collected_write(self):
+        async def run():
+            async with AsyncClient(SERVER) as db, db.bulk_writer() as writer:
+                await writer.put("d", "")
+                for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                    task.cancel()
+
+        with without_timer():
+            asyncio.run(run())
+        self.assertEqual(keys(self.db.range()), "abcd")
+
+    def test_the_writes_are_sent_at_exit(self):
+        for name, source in PROGRAMS_WITHOUT_CLOSE.items():
+            with self.subTest(name):
+                self.db.delete_range(all=True)
+                self.assertEqual(run_program(source.format(address=SERVER)), "")
+                self.assertEqual(self.db.count(), 2500)
+
+    def test_writes_that_fail_at_exit_are_reported(self):
+        for name, source in PROGRAMS_WITHOUT_CLOSE.items():
+            with self.subTest(name):
+                source = source.replace('"{address}"', f'"{DEAD}", timeout=0.1').replace("2500", "5")
+                self.assertIn("a bulk writer was not closed, and 5 writes", run_program(source))
+
+    def test_the_failures_of_a_forgotten_writer_are_reported(self):
+        with self.assertWarnsRegex(RuntimeWarning, "not closed") as warned:
+            self.db.bulk_writer().delete(TOO_LONG_KEY)
+            until(lambda: gc.collect() >= 0 and warned.warnings)
+
+
 class RealStore(ForkCase):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(without_timer())
+
+    def test_a_failure_has_what_is_needed_to_repeat_its_write(self):
+        failures = []
+        with self.db.bulk_writer(failures.append) as writer:
+            writer.put(TOO_LONG_KEY, bytearray(b"value"), ttl=600)
+            writer.delete(TOO_LONG_KEY)
+        self.assertEqual([(failure.value, failure.ttl) for failure in failures], [(b"value", 600), (None, None)])
+
+    def test_an_interrupt_at_any_point_loses_no_write_and_does_not_hang(self):
+        self.enterContext(batches_of(2))
+        # A wakeup that the interrupt has cut short is made up for by the timer.
+        self.enterContext(patch("firn_client._bulk._LONGEST_DELAY_SECONDS", 0.05))
+        for point in itertools.count(1):
+            interrupter = Interrupter(point)
+            taken = {}
+            writer = self.db.bulk_writer()
+            try:
+                sys.setprofile(interrupter)
+                for key, value in [("x", b""), ("y", b""), ("z", b""), ("z", LARGE[:70_000])]:
+                    taken.pop(key, None)
+                    writer.put(key, b"%d" % point + value)
+                    taken[key] = b"%d" % point + value
+                writer.flush()
+            except KeyboardInterrupt:
+                pass
+            finally:
+                sys.setprofile(None)
+            closing = threading.Thread(target=writer.close, daemon=True)
+            closing.start()
+            closing.join(WAIT_SECONDS)
+            self.assertFalse(closing.is_alive(), point)
+            self.assertEqual({key: self.db.get(key).value for key in taken}, taken, point)
+            if interrupter.points_left > 0:
+                break
+
     def test_writes_go_in_batches(self):
         with self.proxied.bulk_writer() as writer:
             for number in range(2 * BATCH_OPS):
@@ -145,11 +284,6 @@ class RealStore(ForkCase):
             self.in_child(lambda: self.assertRaisesRegex(Exception, "forked", writer.close))
             self.assertIsNone(self.db.get("d"))
 
-    def test_a_forgotten_writer_warns(self):
-        with self.assertWarnsRegex(RuntimeWarning, "not closed"):
-            self.db.bulk_writer().put("d", "")
-            gc.collect()
-
     def test_an_async_callback_is_awaited(self):
         failures = []
 
@@ -167,6 +301,9 @@ class RealStore(ForkCase):
 
 
 class Pipelining(MockCase):
+    def setUp(self):
+        self.enterContext(without_timer())
+
     def produce(self, names, db=None):
         """Puts each key in a task, and closes the writer. `taken` has the keys whose put has returned."""
         self.taken = ""
@@ -185,7 +322,7 @@ class Pipelining(MockCase):
         self.enterContext(batches_of(2))
         producer = self.produce("abcdefghijkl")
         requests = await self.take(IN_FLIGHT)
-        self.assertEqual((self.taken, self.store.requests.empty()), ("abcdefghi", True))
+        self.assertEqual((self.taken, self.store.requests.empty()), ("abcdefghij", True))
         for request in requests:
             request.succeed()
         for request in await self.take(2):

@@ -3,61 +3,76 @@
 The writer collects writes into *parts*, which workers send while the producer goes on (write-behind). The number of
 unfinished parts is bounded, so a producer that is faster than the store waits (backpressure).
 
-The writes of one key keep their order, because a part waits for the earlier ones that have any of its keys. For
-example, of the parts {a, b}, {c} and {a}, the first two are sent at once, and the third when the first has ended.
+A part is *open* until it is full, flushed or a second old. Then it is *sealed*, and waits for its turn. The writes of
+one key keep their order, because a part waits for the earlier ones that have any of its keys. For example, of the parts
+{a, b}, {c} and {a}, the first two are sent at once, and the third when the first has ended.
+
+A signal handler can raise an exception between any two calls in the producer's thread. So a part gets its worker before
+it gets a write, and that worker needs nothing more from the producer.
 """
 
+import asyncio
+import atexit
 import inspect
+import itertools
 import math
 import threading
 import warnings
+import weakref
 from collections import deque
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import Self
 
 from ._batch import duration
 from ._bulk_part import Part, Write
 from ._errors import BulkFailure, BulkWriteFailed, FirnError, forked_error
 from ._fork import count_forks, this_process
+from ._io import BlockingIo, run_blocking
+from ._session import Session
 from ._transport import Transport
 from ._values import Duration, Key, Value, frozen_key, frozen_value, key_bytes, value_bytes
 
 _MOST_WRITES = 1000
 # In JSON, such a batch stays below 1 MiB, which is nginx's default limit for a body.
 _FULL_BYTES = 512 * 1024
-_MOST_PARTS = 4
+_MOST_IN_FLIGHT = 4
+_LONGEST_DELAY_SECONDS = 1.0
 # From this size on, encoding a value as JSON costs more than a request of its own.
 _LARGE_VALUE_BYTES = 64 * 1024
 
 OnFailure = Callable[[BulkFailure], object]
 
+# By their `id`. Unlike a `WeakSet`, this can be listed while another thread adds to it.
+_writers: "weakref.WeakValueDictionary[int, AsyncBulkWriter]" = weakref.WeakValueDictionary()
+
 
 class AsyncBulkWriter:
     """Sends puts and deletes in batches, and keeps the order for each key. `async with` closes it.
 
-    A write is done only after `flush` or `close`. Each one that fails goes to `on_failure`, during a later call of the
+    A write is certain only after `flush` or `close`. Each one that fails goes to `on_failure`, during a later call of the
     writer. Without a callback, that call raises `BulkWriteFailed`, and a put or delete that raises is not taken.
     """
 
     def __init__(self, transport: Transport, path: str, on_failure: OnFailure | None) -> None:
-        self._writes: list[Write] = []
-        self._keys: set[bytes] = set()
-        self._bytes = 0
         self._transport = transport
         self._path = path
         self._on_failure = on_failure
         self._process = this_process()
         self._forks = count_forks()
         self._mutex = threading.Lock()
-        self._unfinished: list[Part] = []
+        self._open: Part | None = None
+        # Those that have not ended, in the order in which they were sealed.
+        self._sealed: list[Part] = []
+        # Whose worker has got the latest part.
+        self._session: Session | None = None
         self._part_ended = transport.io.signal()
         self._failures: deque[BulkFailure] = deque()
         self._is_closed = False
+        _writers[id(self)] = self
 
     def __del__(self) -> None:
-        if (self._writes or self._failures) and self._process == this_process():
-            lost = len(self._writes) + len(self._failures)
-            warnings.warn(f"a bulk writer was not closed, and {lost} writes are lost", RuntimeWarning, stacklevel=1)
+        self._warn_of_losses()
 
     async def __aenter__(self) -> Self:
         return self
@@ -86,9 +101,7 @@ class AsyncBulkWriter:
     async def flush(self) -> None:
         """Waits until each write that was taken so far is applied or has failed."""
         self._require_own_process()
-        await self._send_collected()
-        for part in self._unfinished.copy():
-            await part.ended.wait(math.inf)
+        await self._drain()
         await self._report()
 
     async def close(self) -> None:
@@ -105,110 +118,130 @@ class AsyncBulkWriter:
         return self._add_at_once((frozen_key(key), frozen_value(value), ttl), len(value_bytes(value)))
 
     def _add_at_once(self, write: Write, value_size: int) -> bool:
-        """Collects a write, unless there is something to send or to report. That is the rare case."""
+        """Collects a write, unless there is something to open, to send or to report. That is the rare case."""
         key = key_bytes(write[0])
         if self._failures or value_size >= _LARGE_VALUE_BYTES or self._forks != count_forks():
             return False
         size = len(key) + value_size
         with self._mutex:
-            fills_part = len(self._writes) + 1 >= _MOST_WRITES or self._bytes + size >= _FULL_BYTES
-            if fills_part or self._is_closed:
+            part = self._open
+            if part is None or len(part.unsettled) + 1 >= _MOST_WRITES or part.size + size >= _FULL_BYTES:
                 return False
-            self._collect(write, key, size)
+            part.add(write, key, size)
             return True
 
     async def _add(self, write: Write, value_size: int) -> None:
         self._require_own_process()
         await self._report()
         key = key_bytes(write[0])
-        if value_size >= _LARGE_VALUE_BYTES:
-            await self._send_large(write, key)
-            return
+        is_large = value_size >= _LARGE_VALUE_BYTES
+        # A large value gets a part of its own, which may overtake the collected writes of other keys.
+        if is_large and (collecting := self._open) and key in collecting.keys:
+            await self._send_open()
         while True:
             with self._mutex:
                 self._require_open()
-                if not self._is_full():
-                    self._collect(write, key, len(key) + value_size)
-                    break
-            # Another producer has filled the part, and waits for room or was cancelled.
-            await self._send_collected()
-        if self._is_full():
-            await self._send_collected()
-
-    def _collect(self, write: Write, key: bytes, size: int) -> None:
-        self._writes.append(write)
-        self._keys.add(key)
-        self._bytes += size
-
-    def _is_full(self) -> bool:
-        return len(self._writes) >= _MOST_WRITES or self._bytes >= _FULL_BYTES
-
-    async def _send_large(self, write: Write, key: bytes) -> None:
-        """It gets a part of its own, which may overtake the collected writes of other keys."""
-
-        def seal() -> Part:
-            self._require_open()
-            return self._seal([write], {key})
-
-        if key in self._keys:
-            await self._send_collected()
-        await self._send(seal)
-
-    async def _send_collected(self) -> None:
-        if self._writes:
-            await self._send(self._seal_collected)
-
-    async def _send(self, seal: Callable[[], Part | None]) -> None:
-        """Waits until there is room for another part, and then has `seal` make it."""
-        while True:
-            with self._mutex:
                 part_ended = self._part_ended
-                if len(self._unfinished) < _MOST_PARTS:
-                    part = seal()
+                if part := self._part_for(is_large):
+                    part.add(write, key, len(key) + value_size)
+                    is_due = is_large or len(part.unsettled) >= _MOST_WRITES or part.size >= _FULL_BYTES
+                    if is_due:
+                        self._seal(part)
                     break
             await part_ended.wait(math.inf)
-        if part:
-            await self._start(part)
+        if is_due:
+            await self._send(part)
+        # A producer that never waits would keep the event loop from running the worker.
+        await self._transport.io.sleep(0)
 
-    def _seal_collected(self) -> Part | None:
-        if not self._writes:
+    def _part_for(self, is_large: bool) -> Part | None:
+        """Returns the part for a write, or `None` if there is no room for another. Needs the mutex."""
+        if self._open and not is_large:
+            return self._open
+        if len(self._sealed) > _MOST_IN_FLIGHT:
             return None
-        part = self._seal(self._writes, self._keys)
-        self._writes = []
-        self._keys = set()
-        self._bytes = 0
+        part = Part(self._transport, self._path, self._wait_for_turn, self._on_end)
+        # If the client is closed, sending the part reports that.
+        with suppress(FirnError):
+            self._session = self._transport.sessions.current()
+            part.has_worker = self._session.workers.start_lasting(part)
+        if is_large:
+            self._sealed.append(part)
+        else:
+            self._open = part
         return part
 
-    def _seal(self, writes: list[Write], keys: set[bytes]) -> Part:
-        part = Part(self._transport, self._path, writes, keys, self._unfinished, self._on_end)
-        self._unfinished.append(part)
-        return part
+    def _seal(self, part: Part) -> None:
+        """Needs the mutex."""
+        if part is self._open:
+            self._open = None
+            self._sealed.append(part)
 
-    async def _start(self, part: Part) -> None:
-        try:
-            has_worker = self._transport.sessions.current().workers.start(part)
-        except FirnError as error:
-            part.fail(error)
-            part.end()
-            return
-        if has_worker:
-            # A producer that never waits would keep the event loop from sending.
-            await self._transport.io.sleep(0)
-            return
-        try:
-            await part.run()
-        finally:
-            part.end()
+    async def _send_open(self) -> None:
+        with self._mutex:
+            part = self._open
+            if part is None:
+                return
+            self._seal(part)
+        await self._send(part)
+
+    async def _send(self, part: Part) -> None:
+        part.due.set()
+        if not part.has_worker:
+            try:
+                await part.run()
+            finally:
+                part.end()
+
+    async def _drain(self) -> None:
+        await self._send_open()
+        for part in self._sealed.copy():
+            await part.ended.wait(math.inf)
+
+    async def _wait_for_turn(self, part: Part) -> None:
+        """Runs in the worker of a part, and returns when that is sealed and may be sent."""
+        # A program that cancels all tasks in order to shut down still wants its writes.
+        with suppress(asyncio.CancelledError):
+            await part.due.wait(_LONGEST_DELAY_SECONDS)
+        while True:
+            # Under gevent, a forked child inherits the workers.
+            self._require_own_process()
+            with self._mutex:
+                self._seal(part)
+                part_ended = self._part_ended
+                earlier = list(itertools.takewhile(lambda other: other is not part, self._sealed))
+            if len(earlier) < _MOST_IN_FLIGHT and all(part.keys.isdisjoint(other.keys) for other in earlier):
+                return
+            await part_ended.wait(math.inf)
 
     def _on_end(self, part: Part) -> None:
-        # Under gevent, a forked child inherits the workers.
         if self._process != this_process():
             return
         with self._mutex:
             self._failures.extend(part.failures)
-            self._unfinished.remove(part)
+            self._seal(part)
+            self._sealed = [other for other in self._sealed if other is not part]
             self._part_ended.set()
             self._part_ended = self._transport.io.signal()
+
+    def _finish_at_exit(self) -> None:
+        """The parts of an `AsyncClient` need their event loop, whose end has waited for them."""
+        if self._process == this_process() and isinstance(self._transport.io, BlockingIo):
+            run_blocking(self._drain())
+            if self._on_failure:
+                run_blocking(self._report())
+        self._warn_of_losses()
+
+    def _warn_of_losses(self) -> None:
+        parts = [*self._sealed, self._open] if self._open else self._sealed
+        lost = len(self._failures) + sum(len(part.unsettled) for part in parts)
+        if lost == 0 or self._process != this_process():
+            return
+        cause = f": {self._failures[0].error}" if self._failures else ""
+        self._failures.clear()
+        self._sealed = []
+        self._open = None
+        warnings.warn(f"a bulk writer was not closed, and {lost} writes may be lost{cause}", RuntimeWarning, 1)
 
     async def _report(self) -> None:
         """Runs in the producer's task or thread, so that the callback needs no lock, and its exceptions are seen."""
@@ -236,3 +269,22 @@ class AsyncBulkWriter:
         """A child that flushed would repeat the writes of its parent."""
         if self._process != this_process():
             raise forked_error("the bulk writer")
+
+
+def _live_writers() -> list[AsyncBulkWriter]:
+    return [writer for reference in _writers.valuerefs() if (writer := reference())]
+
+
+async def drain_writers(session: Session) -> None:
+    """Lets the writers that use a session send what they have taken. They keep their failures."""
+    for writer in _live_writers():
+        if writer._session is session:
+            await writer._drain()
+
+
+@atexit.register
+def _finish_writers() -> None:
+    # The callback of one writer may raise, and must not stop the others.
+    with ExitStack() as stack:
+        for writer in _live_writers():
+            stack.callback(writer._finish_at_exit)

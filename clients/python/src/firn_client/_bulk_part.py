@@ -9,7 +9,7 @@ Invariant: when a part has ended, each of its writes was applied, or is in `fail
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
@@ -33,45 +33,55 @@ Write = tuple[str | bytes, str | bytes | Json | None, Duration | None]
 
 
 class Part:
-    """A job for a worker. It first waits for the `earlier` parts that have any of its keys."""
+    """A job for a worker. It takes writes until `wait_for_turn` seals it."""
 
     def __init__(
         self,
         transport: Transport,
         path: str,
-        writes: list[Write],
-        keys: set[bytes],
-        earlier: list["Part"],
+        wait_for_turn: Callable[["Part"], Awaitable[None]],
         on_end: Callable[["Part"], None],
     ) -> None:
+        # By their position in the part.
+        self.unsettled: dict[int, Write] = {}
+        self.keys: set[bytes] = set()
+        # Of the keys and values, in bytes.
+        self.size = 0
+        self.has_worker = False
         self.failures: list[BulkFailure] = []
+        # Tells the worker not to wait for further writes.
+        self.due = transport.io.signal()
         self.ended = transport.io.signal()
+        self._wait_for_turn = wait_for_turn
         self._on_end = on_end
         self._transport = transport
         self._path = path
-        self._keys = keys
-        self._awaited = [part.ended for part in earlier if not keys.isdisjoint(part._keys)]
-        # By their position in the part.
-        self._unsettled = dict(enumerate(writes))
         # The positions of the writes of each key that no separate call has begun with.
         self._chains: deque[list[int]] = deque()
         self._outage: FirnError | None = None
         self._gives_up_at = math.inf
 
+    def add(self, write: Write, key: bytes, size: int) -> None:
+        self.keys.add(key)
+        self.size += size
+        self.unsettled[len(self.unsettled)] = write
+
     async def run(self) -> None:
-        for ended in self._awaited:
-            await ended.wait(math.inf)
-        if len(self._unsettled) == 1:
+        try:
+            await self._wait_for_turn(self)
+        except FirnError as error:
+            self.fail(error)
+        if len(self.unsettled) <= 1:
             await self._call(self._transport, 0)
             return
         ops = [
             key_op("delete", key, {}) if value is None else put_op(key, value, ttl, {})
-            for key, value, ttl in self._unsettled.values()
+            for key, value, ttl in self.unsettled.values()
         ]
         try:
             with span(self._transport, self._path, "batch", len(ops)):
                 await self._transport.write(post(f"{self._path}/batch", {"ops": ops}))
-            self._unsettled.clear()
+            self.unsettled.clear()
         except FirnError as error:
             if isinstance(error, OutcomeUnknown) or error.code in _ERRORS_OF_ALL_KEYS:
                 self.fail(error)
@@ -79,13 +89,13 @@ class Part:
                 await self._call_separately(error)
 
     def end(self) -> None:
-        if self._unsettled:
+        if self.unsettled:
             self.fail(OutcomeUnknown("outcome_unknown", "the write may have been applied: its task was ended"))
         self._on_end(self)
         self.ended.set()
 
     def fail(self, error: FirnError) -> None:
-        for position in list(self._unsettled):
+        for position in list(self.unsettled):
             self._settle(position, error)
 
     async def _call_separately(self, error: FirnError) -> None:
@@ -94,7 +104,7 @@ class Part:
             # The batch has waited for those keys until its timeout.
             transport = transport.for_one_round()
         chains: dict[bytes, list[int]] = {}
-        for position, (key, _, _) in self._unsettled.items():
+        for position, (key, _, _) in self.unsettled.items():
             chains.setdefault(key_bytes(key), []).append(position)
         self._chains.extend(chains.values())
         self._gives_up_at = time.monotonic() + transport.timeout / 2
@@ -104,7 +114,7 @@ class Part:
             workers = transport.sessions.current().workers
             for _ in range(min(len(chains), _CONCURRENT_CALLS) - 1):
                 helper = _Helper(lambda: self._work_off_chains(transport), transport.io.signal())
-                if workers.start(helper):
+                if workers.start_lasting(helper):
                     helpers.append(helper)
         await self._work_off_chains(transport)
         for helper in helpers:
@@ -125,7 +135,7 @@ class Part:
                     await self._call(transport, position)
 
     async def _call(self, transport: Transport, position: int) -> None:
-        write = self._unsettled.get(position)
+        write = self.unsettled.get(position)
         if write is None:
             return
         key, value, ttl = write
@@ -135,16 +145,16 @@ class Part:
                     await _keys.delete(transport, self._path, key, {}, None)
                 else:
                     await _keys.put(transport, self._path, key, value, ttl, {}, None)
-            self._unsettled.pop(position, None)
+            self.unsettled.pop(position, None)
         except FirnError as error:
             if error.code in RETRIED:
                 self._outage = error
             self._settle(position, error)
 
     def _settle(self, position: int, error: FirnError) -> None:
-        if write := self._unsettled.pop(position, None):
-            key, value, _ = write
-            self.failures.append(BulkFailure(key_bytes(key), "delete" if value is None else "put", error))
+        if write := self.unsettled.pop(position, None):
+            key, value, ttl = write
+            self.failures.append(BulkFailure(key_bytes(key), "delete" if value is None else "put", error, value, ttl))
 
 
 class _Helper:

@@ -7,7 +7,7 @@ from typing import Self, TypeVar, Unpack, cast
 from . import _keys
 from ._batch import Batch, BatchResults, Condition
 from ._bounds import Bounds, query_of, resolve
-from ._bulk import AsyncBulkWriter, OnFailure
+from ._bulk import AsyncBulkWriter, OnFailure, drain_writers
 from ._http import Request
 from ._io import AsyncIo, Io
 from ._lock import AsyncLock, checked_ttl, take_lock
@@ -46,8 +46,14 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Closes the connections, which the clients of other namespaces share."""
-        await self._transport.sessions.close()
+        """Closes the connections, which the clients of other namespaces share. Bulk writers first send their writes."""
+        sessions = self._transport.sessions
+        if sessions.is_closed:
+            return
+        try:
+            await drain_writers(sessions.current())
+        finally:
+            await sessions.close()
 
     def namespace(self, name: str) -> Self:
         """A client of another namespace, with the same connections."""

@@ -1,10 +1,11 @@
 """The errors of calls. Invalid arguments raise `ValueError` or `TypeError` instead, and nothing is sent."""
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from ._tuple import unpack
+from ._values import Duration, Json
 
 _SHOWN_KEY_BYTES = 200
 
@@ -46,11 +47,13 @@ class OutcomeUnknown(FirnError):
 
 @dataclass(frozen=True)
 class BulkFailure:
-    """A write of a bulk writer that has failed."""
+    """A write of a bulk writer that has failed. A delete has no `value`."""
 
     key: bytes
     op: Literal["put", "delete"]
     error: FirnError
+    value: str | bytes | Json | None = field(default=None, repr=False)
+    ttl: Duration | None = None
 
 
 class BulkWriteFailed(FirnError):

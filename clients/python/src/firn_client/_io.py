@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 
 from ._fork import hide_from_children, this_process
 from ._streams import AsyncStream, BlockingStream
+from ._wakeups import BlockingWakeup
 
 T = TypeVar("T")
 # A result of `getaddrinfo`.
@@ -67,14 +68,35 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 
 class BlockingSignal:
+    """Has no mutex, unlike `threading.Event`. An exception from a signal handler could leave that locked."""
+
     def __init__(self) -> None:
-        self._event = threading.Event()
+        self._is_set = False
+        # Threads share this without a lock: each change is one atomic operation.
+        self._waiters: set[BlockingWakeup] = set()
 
     def set(self) -> None:
-        self._event.set()
+        self._is_set = True
+        with suppress(KeyError):
+            while True:
+                self._waiters.pop().set()
 
     async def wait(self, timeout: float) -> bool:
-        return self._event.wait(min(timeout, threading.TIMEOUT_MAX))
+        wakeup = BlockingWakeup()
+        try:
+            self._waiters.add(wakeup)
+            if not self._is_set:
+                await wakeup.wait(time.monotonic() + timeout)
+        finally:
+            self._waiters.discard(wakeup)
+        return self._is_set
+
+
+class LastingTask(asyncio.Task[None]):
+    """At its end, `asyncio.run` stops its loop, cancels all tasks, and waits for them. This one then goes on."""
+
+    def cancel(self, msg: object = None) -> bool:
+        return self.get_loop().is_running() and super().cancel(msg)
 
 
 async def _connect_to_any(
@@ -135,9 +157,11 @@ class AsyncIo:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def spawn(
+        self, work: Coroutine[Any, Any, None], kind: type[asyncio.Task[None]] = asyncio.Task
+    ) -> asyncio.Task[None]:
         # With `create_task`, an eager task factory would begin the work before other calls can join it.
-        task = asyncio.Task(work, loop=asyncio.get_running_loop(), name="firn-client")
+        task = kind(work, loop=asyncio.get_running_loop(), name="firn-client")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

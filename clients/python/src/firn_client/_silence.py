@@ -39,7 +39,13 @@ class Prober:
             if now < self._next_at:
                 return
             self._next_at = math.inf
-        self._io.spawn(self._probe(now + interval))
+        probing = self._probe(now + interval)
+        try:
+            self._io.spawn(probing)
+        except RuntimeError:
+            # No thread starts while the interpreter exits.
+            probing.close()
+            self._next_at = now + interval
 
     async def _probe(self, next_at: float) -> None:
         try:

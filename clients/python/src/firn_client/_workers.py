@@ -9,7 +9,7 @@ import time
 from collections.abc import Coroutine
 from typing import Any, Protocol
 
-from ._io import AsyncIo, BlockingIo, Io
+from ._io import AsyncIo, BlockingIo, Io, LastingTask
 from ._wakeups import Alarm, BlockingWakeup
 
 # Starting a thread costs about as much as a request. So a thread waits this long for another job.
@@ -33,6 +33,11 @@ class Tasks:
 
     def start(self, job: Job) -> bool:
         self._io.spawn(job.run()).add_done_callback(lambda _: job.end())
+        return True
+
+    def start_lasting(self, job: Job) -> bool:
+        """Starts a job that `asyncio.run` waits for at its end."""
+        self._io.spawn(job.run(), LastingTask).add_done_callback(lambda _: job.end())
         return True
 
 
@@ -60,6 +65,8 @@ class Threads:
         idle.job = job
         idle.wakeup.set()
         return True
+
+    start_lasting = start
 
     def _start_thread(self, job: Job) -> bool:
         serving = self._serve(job)

@@ -33,8 +33,8 @@ impl Client {
     }
 }
 
-/// Blocking version of [`crate::BulkWriter`]. Dropping it flushes it, but only [`on_failure`](Self::on_failure) can
-/// then report failures.
+/// Blocking version of [`crate::BulkWriter`]. Dropping it flushes it. Failures then go to
+/// [`on_failure`](Self::on_failure), or else cause a warning on stderr.
 #[must_use = "a bulk writer reports its last failures only if it is closed"]
 pub struct BulkWriter {
     inner: crate::BulkWriter,
@@ -122,7 +122,8 @@ impl BulkWriter {
 
 impl Drop for BulkWriter {
     fn drop(&mut self) {
-        // Nobody is left to receive an error.
-        let _ = self.flush();
+        if let Err(error) = self.flush() {
+            error.warn();
+        }
     }
 }

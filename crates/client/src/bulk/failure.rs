@@ -1,6 +1,8 @@
 //! How a bulk writer reports the writes that have failed.
 
 use std::fmt;
+use std::io::Write as _;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -27,6 +29,10 @@ pub struct BulkFailure {
     pub key: Bytes,
     /// Whether it was a put or a delete.
     pub kind: WriteKind,
+    /// The value of a put.
+    pub value: Option<Bytes>,
+    /// The time to live of a put that has one.
+    pub ttl: Option<Duration>,
     /// Why the write failed. The [`ErrorKind`] shows whether the write may have been applied nonetheless.
     pub error: Error,
 }
@@ -47,6 +53,17 @@ impl fmt::Display for BulkFailure {
 pub struct BulkError {
     /// The failed writes, at least one. Failures of the same key are in the order in which the writes were made.
     pub failures: Vec<BulkFailure>,
+}
+
+impl BulkError {
+    /// Says on stderr how many writes of a dropped writer have failed, since nobody can receive this error.
+    pub(crate) fn warn(&self) {
+        let lost = self.failures.len();
+        let _ = writeln!(
+            std::io::stderr(),
+            "firn-client: a bulk writer was not closed, and {lost} writes may be lost"
+        );
+    }
 }
 
 impl fmt::Display for BulkError {

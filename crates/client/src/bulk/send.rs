@@ -87,6 +87,8 @@ impl Write {
         BulkFailure {
             key: self.key.clone(),
             kind,
+            value: self.value.clone(),
+            ttl: self.options.ttl,
             error,
         }
     }
@@ -101,11 +103,7 @@ pub(super) fn failures_of(writes: &[Write], error: &Error) -> Vec<BulkFailure> {
 }
 
 /// Applies `writes` within `span`, and returns those that have failed.
-pub(super) async fn send(
-    client: Client,
-    writes: Arc<Vec<Write>>,
-    span: CallSpan,
-) -> Vec<BulkFailure> {
+pub(super) async fn send(client: Client, writes: &[Write], span: CallSpan) -> Vec<BulkFailure> {
     let failures = span.instrument(write_all(client, writes)).await;
     if let Some(first) = failures.first() {
         span.record_error(&first.error);
@@ -113,21 +111,21 @@ pub(super) async fn send(
     failures
 }
 
-async fn write_all(client: Client, writes: Arc<Vec<Write>>) -> Vec<BulkFailure> {
+async fn write_all(client: Client, writes: &[Write]) -> Vec<BulkFailure> {
     if let Err(error) = client.refuse_own_key() {
-        return failures_of(&writes, &error);
+        return failures_of(writes, &error);
     }
     if writes.len() == 1 {
-        return write_in_order(&client, &writes).await;
+        return write_in_order(&client, writes).await;
     }
-    let Err(error) = write_batch(&client, &writes).await else {
+    let Err(error) = write_batch(&client, writes).await else {
         return Vec::new();
     };
     let was_refused = error.problem().is_some() && !error.is_outcome_unknown();
     if !was_refused {
-        return failures_of(&writes, &error);
+        return failures_of(writes, &error);
     }
-    write_separately(&client, &writes).await
+    write_separately(&client, writes).await
 }
 
 async fn write_batch(client: &Client, writes: &[Write]) -> Result<()> {

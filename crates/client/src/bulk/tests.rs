@@ -4,6 +4,7 @@ use firn_api::code::Code;
 use serde_json::json;
 
 use super::*;
+use crate::bulk::batch::{MAX_BATCH_WRITES, MAX_DELAY};
 use crate::mock::{Mock, Request, TIMEOUT};
 
 async fn start() -> (Mock, BulkWriter) {
@@ -46,8 +47,7 @@ async fn a_producer_waits_once_four_batches_are_in_flight() {
     }
     assert!(batches.iter().all(|batch| batch.ops().len() == 1_000));
     put_many(&mut writer, "e", MAX_BATCH_WRITES - 1).await;
-    assert!(waits(writer.delete("last")).await);
-    // A cancelled call does not let the batch grow.
+    writer.delete("last").await.unwrap();
     assert!(waits(writer.delete("cancelled")).await);
     for batch in batches {
         accept(batch).await;
@@ -67,7 +67,7 @@ async fn a_batch_waits_for_an_earlier_one_with_the_same_key() {
     let first = mock.next().await;
     writer.delete("a7").await.unwrap();
     assert!(waits(writer.flush()).await);
-    assert_eq!(writer.buffer.writes.len(), 1);
+    assert_eq!(writer.in_flight.available_permits(), MAX_IN_FLIGHT - 1);
     accept(first).await;
     let server = async { mock.next().await.acknowledge().await };
     tokio::join!(writer.close(), server).0.unwrap();
@@ -92,6 +92,32 @@ async fn batches_end_at_512_kib_and_large_values_go_as_plain_bytes() {
     let put = mock.next().await;
     assert_eq!(put.line, "PUT /v1/keys/large?ttl=1m");
     assert_eq!(put.body, large);
+}
+
+#[tokio::test]
+async fn a_batch_that_is_not_full_is_sent_without_a_call_of_the_writer() {
+    let (mut mock, mut writer) = start().await;
+    for prefix in ["a", "b"] {
+        put_many(&mut writer, prefix, 2).await;
+        tokio::task::yield_now().await;
+        tokio::time::pause();
+        tokio::time::advance(MAX_DELAY).await;
+        tokio::time::resume();
+        let batch = mock.next().await;
+        assert_eq!(batch.keys(), [format!("{prefix}0"), format!("{prefix}1")]);
+        accept(batch).await;
+    }
+    writer.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_failure_has_what_is_needed_to_repeat_its_write() {
+    let (mut mock, mut writer) = start().await;
+    writer.put_with_ttl("a", "x", TIMEOUT).await.unwrap();
+    let server = async { mock.next().await.refuse(Code::PermissionDenied).await };
+    let error = tokio::join!(writer.close(), server).0.unwrap_err();
+    assert_eq!(error.failures[0].value.as_deref(), Some(&b"x"[..]));
+    assert_eq!(error.failures[0].ttl, Some(TIMEOUT));
 }
 
 #[tokio::test]
@@ -170,7 +196,7 @@ async fn a_later_put_reports_a_failure_and_is_added_all_the_same() {
     let (mut mock, mut writer) = start().await;
     put_many(&mut writer, "a", MAX_BATCH_WRITES).await;
     drop(mock.next().await);
-    while !writer.in_flight[0].is_finished() {
+    while !writer.batches[0].task.is_finished() {
         tokio::task::yield_now().await;
     }
     let error = writer.put("later", "x").await.unwrap_err();
