@@ -9,21 +9,30 @@ const CHUNK_BYTES = 8192;
 /** Up to this length, which is 63 bytes, `atob` and a copy take about half the time of `Uint8Array.fromBase64`. */
 const LONGEST_SHORT_BASE64 = 84;
 const PRINTABLE_ASCII = /^[ -~]*$/;
+const INTEGER = /^-?\d+$/;
+/** 2^53 has 16 digits. A text without so many in a row needs no reviver, which makes parsing several times slower. */
+const MANY_DIGITS = /\d{16}/;
 
-/** A value that is stored as a JSON document. */
+/** A value that is stored as a JSON document. A `bigint` in it becomes an integer. */
 export class Json {
   readonly text: string;
 
   constructor(document: unknown) {
-    this.text = JSON.stringify(document, refuseNonFinite);
+    this.text = JSON.stringify(document, writeNumber);
     if (this.text === undefined) throw new TypeError(`JSON has no ${typeof document}`);
   }
 }
 
-/** Such a number would become `null`. */
-function refuseNonFinite(_name: string, value: unknown): unknown {
+function writeNumber(_name: string, value: unknown): unknown {
+  if (typeof value === 'bigint') return JSON.rawJSON(String(value));
+  // Such a number would become `null`.
   if (typeof value === 'number' && !Number.isFinite(value)) throw new TypeError(`JSON has no ${value}`);
   return value;
+}
+
+function readNumber(_name: string, value: unknown, { source = '' }: { source?: string } = {}): unknown {
+  const isRounded = typeof value === 'number' && !Number.isSafeInteger(value) && INTEGER.test(source);
+  return isRounded ? BigInt(source) : value;
 }
 
 export type Key = string | Uint8Array;
@@ -72,9 +81,10 @@ export class Entry {
     return decodeText(this.value);
   }
 
-  /** Rounds integers beyond 2^53, as `JSON.parse` does. `text` has all digits. */
+  /** An integer becomes a `number` if it is a safe one, and otherwise a `bigint`. `T` is not checked. */
   json<T = unknown>(): T {
-    return JSON.parse(this.text()) as T;
+    const text = this.text();
+    return JSON.parse(text, MANY_DIGITS.test(text) ? readNumber : undefined) as T;
   }
 }
 

@@ -7,7 +7,7 @@ import { join, resolve } from 'node:path';
 import { beforeEach, test } from 'node:test';
 import { importInstalled, scriptProxy, times } from './support.mjs';
 
-const { Batch, Client } = await importInstalled();
+const { Batch, Client, Json } = await importInstalled();
 const { SERVER, PROXY } = process.env;
 const db = new Client(SERVER);
 const ttlMs = 600_000;
@@ -116,4 +116,17 @@ test('a project that knows neither tuples nor disposal still compiles', (context
     export const copy = (db: Client, key: Key) => db.put(key, key);
   `;
   compile(context, source, { lib: ['es2023', 'webworker'], types: [], skipDefaultLibCheck: true });
+});
+
+test('a transaction that changes one field keeps the large integers of the others', async () => {
+  const members = '"id":9223372036854775807,"ids":[-9007199254740993,9007199254740991],"text":"12345678901234567"';
+  await db.put('a', `{${members},"ratio":0.12345678901234566,"large":1e+21,"visits":1}`);
+  await db.transact(async (transaction) => {
+    const document = (await transaction.get('a')).json();
+    assert.deepEqual([document.id, ...document.ids], [2n ** 63n - 1n, -(2n ** 53n) - 1n, 2 ** 53 - 1]);
+    transaction.put('a', new Json({ ...document, visits: document.visits + 1 }));
+  });
+  const { id, ids, text, ratio, large, visits } = (await db.get('a')).json();
+  assert.equal(new Json({ id, ids, text }).text, `{${members}}`);
+  assert.deepEqual([ratio, large, visits], [0.12345678901234566, 1e21, 2]);
 });
