@@ -95,7 +95,9 @@ class Call:
 
     def _queue_to_join(self) -> Queue | None:
         """Returns `None` if the call goes alone. If that is because there are few calls, it has its connection."""
-        if self._connection_of or not self._is_repeatable or time.monotonic() < self._session.route.groupless_until:
+        if self._connection_of or not self._is_repeatable or not self._session.has_groups:
+            return None
+        if time.monotonic() < self._session.route.groupless_until:
             return None
         dispatcher = self._session.dispatcher
         if dispatcher.acquire_if_quiet():

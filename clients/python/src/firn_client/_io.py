@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from ._fork import hide_from_children, this_process
+from ._gevent import Hub, has_hub_per_thread
 from ._streams import AsyncStream, BlockingStream
 from ._wakeups import BlockingWakeup
 
@@ -194,8 +195,8 @@ class AsyncIo:
 class BlockingIo:
     signal = BlockingSignal
 
-    def loop(self) -> asyncio.AbstractEventLoop | None:
-        return None
+    def loop(self) -> Hub | None:
+        return Hub(threading.current_thread()) if has_hub_per_thread() else None
 
     async def connect(self, host: str, port: int, tls: ssl.SSLContext | None, timeout: float) -> BlockingStream:
         targets = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)

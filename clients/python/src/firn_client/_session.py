@@ -6,8 +6,9 @@ import ssl
 from ._dispatcher import Dispatcher
 from ._errors import closed_error
 from ._fork import Process, this_process
+from ._gevent import Hub, has_hub_per_thread
 from ._group import Groups
-from ._io import Io
+from ._io import BlockingIo, Io
 from ._lock_lines import Lines
 from ._pool import Pool
 from ._retry import Route
@@ -25,6 +26,7 @@ class Session:
         self.workers = workers_of(io)
         self.dispatcher = Dispatcher(self.workers, self.route, connections)
         self.groups = Groups(self.dispatcher, wire, self.workers)
+        self.has_groups = not (isinstance(io, BlockingIo) and has_hub_per_thread())
         self.turns = Turns()
         self.lock_lines = Lines(io)
         self._guards = [io.at_loop_end(pool.close_all) for pool in wire.pools]
@@ -47,7 +49,7 @@ class Sessions:
         self._connections = connections
         self._route = route
         self._headers = headers
-        self._sessions: dict[tuple[Process, asyncio.AbstractEventLoop | None], Session] = {}
+        self._sessions: dict[tuple[Process, asyncio.AbstractEventLoop | Hub | None], Session] = {}
 
     def current(self) -> Session:
         if self.is_closed:

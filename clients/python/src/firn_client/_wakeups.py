@@ -8,6 +8,8 @@ import math
 import threading
 import time
 
+from ._gevent import GreenletLock, has_hub_per_thread
+
 # Many calls may expire one after the other, and each ring of the alarm looks at all sleepers.
 _SHORTEST_ALARM_SECONDS = 0.005
 
@@ -88,8 +90,12 @@ class BlockingWakeup:
     __slots__ = ("_unset",)
 
     def __init__(self) -> None:
-        self._unset = threading.Lock()
-        self._unset.acquire()
+        self._unset: threading.Lock | GreenletLock
+        if has_hub_per_thread():
+            self._unset = GreenletLock()
+        else:
+            self._unset = threading.Lock()
+            self._unset.acquire()
 
     def set(self) -> None:
         self._unset.release()

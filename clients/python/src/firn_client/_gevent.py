@@ -1,0 +1,41 @@
+"""Supports programs in which gevent has patched sockets but not threads, as grequests does.
+
+Each thread of such a program has an event loop, gevent's *hub*. A socket works only in the thread that has created it,
+and a wait for a real lock stops all greenlets of its thread. So each thread gets a session of its own, and waits
+through gevent. Calls go alone, since the worker of a group would be another thread.
+
+If gevent has patched threads too, they are greenlets of one hub, and need none of this.
+"""
+
+import importlib
+import sys
+import threading
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Hub:
+    """Stands for the event loop of a thread."""
+
+    thread: threading.Thread
+
+    def is_closed(self) -> bool:
+        return not self.thread.is_alive()
+
+
+def has_hub_per_thread() -> bool:
+    is_patched = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
+    return is_patched is not None and is_patched("socket") and not is_patched("threading")
+
+
+class GreenletLock:
+    """The part of `threading.Lock` that a wakeup uses. It begins locked, and any thread may release it."""
+
+    def __init__(self) -> None:
+        self._released = importlib.import_module("gevent.event").Event()
+
+    def release(self) -> None:
+        self._released.set()
+
+    def acquire(self, timeout: float) -> bool:
+        return bool(self._released.wait(timeout))
