@@ -213,8 +213,8 @@ export class Call {
     this.failures++;
     if (signal?.aborted) throw this.work.isWrite && leavesDoubt(error.code) ? unknown(error) : this.unsentError();
     if (!isRetried(error.code)) this.session.route.answeredAt = performance.now();
-    // The limit counts operations, so groups would only bring more refusals.
-    if (error.code === 'rate_limited') this.session.dispatcher.suspendGroups();
+    // The store's limit counts operations, so groups would only bring more refusals. A gateway's counts requests.
+    if (error.problem?.code === 'rate_limited') this.session.dispatcher.suspendGroups();
     if (this.failures === this.work.mostAttempts) throw error;
 
     this.retries ??= this.newRetries(failure.attempt.address);

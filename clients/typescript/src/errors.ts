@@ -17,6 +17,8 @@ export interface Problem {
 export class FirnError extends Error {
   /** After a failed condition: its key, or the first bound of its range. */
   declare key?: Uint8Array;
+  /** @internal If a gateway has refused the request with 429 or 503: its `Retry-After`, or 0. */
+  declare gatewayDelayMs?: number;
 
   constructor(
     /** The server's error code, or one of `unreachable`, `no_response`, `http_error`, `lock_busy` and `lock_lost`. */
@@ -34,6 +36,7 @@ export class FirnError extends Error {
     copy.message = this.message;
     copy.stack = this.stack;
     if (this.cause !== undefined) copy.cause = this.cause;
+    if (this.gatewayDelayMs !== undefined) copy.gatewayDelayMs = this.gatewayDelayMs;
     return copy;
   }
 }

@@ -5,7 +5,10 @@ import { type Failure, isBadCertificate, type Listener, type Message, type Trans
 
 const FIRST_SUCCESS = 200;
 const FIRST_REDIRECT = 300;
+const TOO_MANY_REQUESTS = 429;
 export const FIRST_SERVER_ERROR = 500;
+const SERVICE_UNAVAILABLE = 503;
+const MS_PER_SECOND = 1000;
 const STEP_MS = 500;
 const decoder = new TextDecoder();
 
@@ -81,10 +84,10 @@ export class Exchange implements Listener {
     while (!this.isComplete) await this.wait();
     if (this.isSuccess()) return;
     const problem = parse(this.text()) as Problem | undefined;
-    if (typeof problem?.code === 'string' && typeof problem.detail === 'string') throw errorOf(problem);
-    // A proxy may have forwarded the request before it failed.
-    const code = this.status >= FIRST_SERVER_ERROR ? 'no_response' : 'http_error';
-    throw new FirnError(code, `${this.base} responded with the status ${this.status}`);
+    const isProblem = typeof problem?.code === 'string' && typeof problem.detail === 'string';
+    // A gateway's 429 may look like a problem of the store, but has another code.
+    if (isProblem && (this.status !== TOO_MANY_REQUESTS || problem.code === 'rate_limited')) throw errorOf(problem);
+    throw this.errorOfProxy();
   }
 
   /** Takes what has arrived of the body, in a buffer of its own. */
@@ -168,6 +171,20 @@ export class Exchange implements Listener {
     this.error = this.errorFor(failure);
     this.#transfer.abort();
     this.wake?.();
+  }
+
+  private errorOfProxy(): FirnError {
+    const { status } = this;
+    let code = 'http_error';
+    if (status === TOO_MANY_REQUESTS) code = 'rate_limited';
+    // It may have forwarded the request before it failed.
+    if (status >= FIRST_SERVER_ERROR) code = 'no_response';
+    const error = new FirnError(code, `${this.base} responded with the status ${status}`);
+    if (status === TOO_MANY_REQUESTS || status === SERVICE_UNAVAILABLE) {
+      const seconds = this.header('retry-after') ?? '';
+      error.gatewayDelayMs = /^\d+$/.test(seconds) ? Number(seconds) * MS_PER_SECOND : 0;
+    }
+    return error;
   }
 
   private errorFor(failure: Failure): FirnError {

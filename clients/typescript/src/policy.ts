@@ -45,6 +45,8 @@ export interface FailedAttempt {
   hasBadCertificate: boolean;
   /** The error is that of one operation in the reply to a group. */
   isOfOneOp: boolean;
+  /** A proxy has answered with 429 or 503 in place of the store. */
+  isGatewayRefusal: boolean;
   retryAfterMs: number;
   durationMs: number;
   nowMs: number;
@@ -188,12 +190,17 @@ function wasAbandoned({ code, hasTimedOut }: FailedAttempt): boolean {
   return code === 'no_response' && hasTimedOut;
 }
 
+function wasBusy({ code, isGatewayRefusal }: FailedAttempt): boolean {
+  return BUSY.includes(code) || isGatewayRefusal;
+}
+
 function addsLoad(failed: FailedAttempt): boolean {
-  return wasAbandoned(failed) || BUSY.includes(failed.code) || failed.code === 'deadline_exceeded';
+  return wasAbandoned(failed) || wasBusy(failed) || failed.code === 'deadline_exceeded';
 }
 
 /** The delay that a server suggests during a failover is only a guess, and is ignored. */
-function pauseAfterRound({ code, retryAfterMs, random }: FailedAttempt, failingMs: number): number {
-  const suggestedMs = BUSY.includes(code) || WAIT.includes(code) ? retryAfterMs : 0;
+function pauseAfterRound(failed: FailedAttempt, failingMs: number): number {
+  const { code, retryAfterMs, random } = failed;
+  const suggestedMs = wasBusy(failed) || WAIT.includes(code) ? retryAfterMs : 0;
   return Math.max(backoffMs(failingMs, random), suggestedMs * (1 + random / 2));
 }

@@ -358,8 +358,17 @@ fn failure(parts: &http::response::Parts, body: &[u8]) -> AttemptError {
         .get(RETRY_AFTER)
         .and_then(|v| v.to_str().ok()?.parse().ok());
     let mut retry_after = retry_after.map(Duration::from_secs);
-    let error = match serde_json::from_slice::<Problem>(body) {
-        Ok(problem) => {
+    let problem = serde_json::from_slice::<Problem>(body).ok();
+    // A gateway's 429 may look like a problem of the store, but has another code.
+    let is_gateway_refusal = match parts.status {
+        StatusCode::TOO_MANY_REQUESTS => problem
+            .as_ref()
+            .is_none_or(|problem| problem.code != Code::RateLimited.name()),
+        StatusCode::SERVICE_UNAVAILABLE => problem.is_none(),
+        _ => false,
+    };
+    let error = match problem {
+        Some(problem) if !is_gateway_refusal => {
             // More precise than `Retry-After`, which has whole seconds.
             retry_after = problem
                 .retry_after_ms
@@ -367,12 +376,13 @@ fn failure(parts: &http::response::Parts, body: &[u8]) -> AttemptError {
                 .or(retry_after);
             Error::api(problem)
         }
-        Err(_) => non_problem_error(parts, body),
+        _ => non_problem_error(parts, body),
     };
     AttemptError {
         error,
         retry_after,
         is_of_one_op: false,
+        is_gateway_refusal,
     }
 }
 
@@ -384,9 +394,17 @@ pub(crate) struct AttemptError {
     pub(crate) retry_after: Option<Duration>,
     /// Whether the error concerns only one operation of a grouped request, and not the request as a whole.
     is_of_one_op: bool,
+    /// Whether a proxy has answered with 429 or 503 in place of the store.
+    is_gateway_refusal: bool,
 }
 
 impl AttemptError {
+    /// Whether the store's rate limit has refused. That counts operations, so groups would only be refused faster. A
+    /// gateway's limit counts requests.
+    fn is_rate_limit_of_store(&self) -> bool {
+        self.error.code() == Some(Code::RateLimited) && !self.is_gateway_refusal
+    }
+
     /// Whether the error is a definite answer of the server, which a retry would get again.
     fn is_final(&self) -> bool {
         let may_pass =
@@ -401,6 +419,7 @@ impl From<Error> for AttemptError {
             error,
             retry_after: None,
             is_of_one_op: false,
+            is_gateway_refusal: false,
         }
     }
 }
@@ -429,6 +448,7 @@ fn non_problem_error(parts: &http::response::Parts, body: &[u8]) -> Error {
         StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
             Error::new(ErrorKind::Unknown, detail)
         }
+        StatusCode::TOO_MANY_REQUESTS => Error::api(Problem::new(Code::RateLimited, detail)),
         _ => Error::api(Problem {
             status: status.as_u16(),
             detail,

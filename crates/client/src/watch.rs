@@ -588,6 +588,7 @@ impl Watch {
                 let should_retry = match &failed.error.kind {
                     ErrorKind::Unreachable | ErrorKind::Unknown | ErrorKind::Deadline => true,
                     ErrorKind::Tls => self.failures + 1 < transport.address_count(),
+                    _ if failed.error.code() == Some(Code::RateLimited) => true,
                     _ => failed.retry_after.is_some(),
                 };
                 Err(if should_retry {

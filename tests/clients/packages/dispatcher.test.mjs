@@ -304,6 +304,28 @@ for (const [name, refuse] of Object.entries(REFUSALS)) {
   });
 }
 
+const GATEWAY_REFUSALS = {
+  '429': ['Too Many Requests', 429],
+  '429 with a code of its own': [{ code: 'throttled', detail: '' }, 429],
+  '503': ['<html>', 503],
+};
+for (const [name, [body, status]] of Object.entries(GATEWAY_REFUSALS)) {
+  test(`after a gateway's ${name}, a group waits for Retry-After, and stays a group`, async (context) => {
+    const store = busyStore(context);
+    const calls = putAll(store.db, 'ab');
+    const first = await store.takeOne();
+    first.reply(body, status, { 'retry-after': '2' });
+    await store.pass(1950);
+    assert.deepEqual(await store.take(), []);
+    await store.pass(1100);
+    const second = await store.takeOne();
+    assert.deepEqual(second.ops, first.ops);
+    second.answerAll();
+    await settle();
+    assert.deepEqual(calls.map(({ value }) => value), [1, 1]);
+  });
+}
+
 test('a write stays in doubt when its next group is refused', async (context) => {
   const store = busyStore(context);
   const [call] = putAll(store.db, 'a');

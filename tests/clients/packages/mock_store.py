@@ -36,6 +36,9 @@ class Received:
     def refuse(self, code):
         self.reply(problem(code), HTTPStatus.BAD_REQUEST)
 
+    def refuse_as_gateway(self, status, retry_after):
+        self._write(b"HTTP/1.1 %d Gateway\r\nretry-after: %d\r\ncontent-length: 0\r\n\r\n" % (status, retry_after))
+
     def succeed(self):
         """Answers any kind of request. A write in a group gets its index as its version."""
         if self.is_group:

@@ -388,6 +388,25 @@ class Independence(MockCase):
         (await self.store.next()).send_lines({"index": 0, "error": problem("rate_limited")})
         self.assertFalse((await self.store.next()).is_group)
 
+    async def test_a_group_that_a_gateway_limits_is_sent_again_as_a_group(self):
+        calls = self.puts("ab")
+        first = await self.store.next()
+        first.refuse_as_gateway(429, retry_after=0)
+        repeated = []
+        while len(repeated) < len(calls):
+            group = await self.store.next()
+            self.assertTrue(group.is_group)
+            repeated += group.ops
+            group.succeed()
+        self.assertCountEqual(repeated, first.ops)
+        await asyncio.gather(*calls)
+
+    async def test_a_call_ends_if_a_gateway_asks_for_more_time_than_it_has(self):
+        for status, code in [(429, "rate_limited"), (503, "outcome_unknown")]:
+            (call,) = self.puts("a")
+            (await self.store.next()).refuse_as_gateway(status, retry_after=3600)
+            self.assertEqual(await code_of(call), code)
+
     async def test_only_a_random_key_is_left_out_after_a_refusal(self):
         _, own = self.start(self.db.delete("a"), self.db.delete("b", idempotency_key="mine&%"))
         group = await self.store.next()

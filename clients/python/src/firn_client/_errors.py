@@ -24,6 +24,8 @@ class FirnError(Exception):
         self.detail = detail
         self.problem = problem or {}
         self.key: bytes | None = None
+        # If a gateway has refused the request with 429 or 503: the seconds of its `Retry-After`, or 0.
+        self._gateway_delay: float | None = None
 
     def __str__(self) -> str:
         return f"{self.detail} ({self.code})"
@@ -87,6 +89,7 @@ def copy_of(error: FirnError) -> FirnError:
     """Each call needs an exception of its own, since raising one changes its traceback."""
     copy = type(error)(error.code, error.detail, dict(error.problem))
     copy.__cause__ = error.__cause__
+    copy._gateway_delay = error._gateway_delay
     return copy
 
 

@@ -136,10 +136,26 @@ class Connection:
         if status in _SUCCESSFUL:
             return
         with suppress(ValueError, LookupError, TypeError):
-            raise error_of(json.loads(self.response.take_body()))
-        # A proxy may have forwarded the request before it failed.
-        code = "no_response" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else "http_error"
-        raise FirnError(code, f"{self._address} responded with the status {status}")
+            error = error_of(json.loads(self.response.take_body()))
+            # A gateway's 429 may look like a problem of the store, but has another code.
+            if status != HTTPStatus.TOO_MANY_REQUESTS or error.code == "rate_limited":
+                raise error
+        raise self._error_of_proxy()
+
+    def _error_of_proxy(self) -> FirnError:
+        status = self.response.status
+        if status == HTTPStatus.TOO_MANY_REQUESTS:
+            code = "rate_limited"
+        elif status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            # It may have forwarded the request before it failed.
+            code = "no_response"
+        else:
+            code = "http_error"
+        error = FirnError(code, f"{self._address} responded with the status {status}")
+        if status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
+            seconds = self.response.headers.get(b"retry-after", b"").strip()
+            error._gateway_delay = float(seconds) if seconds.isdigit() else 0.0
+        return error
 
     def parse(self, text: bytes | bytearray) -> Any:
         try:

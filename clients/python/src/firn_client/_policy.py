@@ -53,6 +53,8 @@ class FailedAttempt:
     has_bad_certificate: bool
     # The error is that of one operation in the reply to a group.
     is_of_one_op: bool
+    # A proxy has answered with 429 or 503 in place of the store.
+    is_gateway_refusal: bool
     retry_after: float
     duration: float
     now: float
@@ -69,8 +71,11 @@ class FailedAttempt:
     def was_abandoned(self) -> bool:
         return self.code == "no_response" and self.has_timed_out
 
+    def was_busy(self) -> bool:
+        return self.code in _BUSY or self.is_gateway_refusal
+
     def retry_adds_load(self) -> bool:
-        return self.was_abandoned() or self.code in _BUSY or self.code == "deadline_exceeded"
+        return self.was_abandoned() or self.was_busy() or self.code == "deadline_exceeded"
 
 
 @dataclass(frozen=True)
@@ -188,5 +193,5 @@ class Policy:
 
 def _pause_after_round(failed: FailedAttempt, failing_for: float) -> float:
     """The delay that a server suggests during a failover is only a guess, and is ignored."""
-    suggested = failed.retry_after if failed.code in _BUSY | _WAIT else 0.0
+    suggested = failed.retry_after if failed.was_busy() or failed.code in _WAIT else 0.0
     return max(backoff(failing_for, failed.random), suggested * (1 + failed.random / 2))

@@ -126,8 +126,8 @@ class Retries:
         if decision.takes_token and self._uses_budget and attempt.token_wait is None:
             attempt.token_wait = failed.token_wait
             route.budget.take()
-        if failed.code == "rate_limited":
-            # The limit counts operations, so groups would only be refused faster.
+        if failed.code == "rate_limited" and not failed.is_gateway_refusal:
+            # The store's limit counts operations, so groups would only be refused faster. A gateway's counts requests.
             route.suspend_groups()
         if failed.code not in RETRIED:
             route.answered_at = failed.now
@@ -153,7 +153,8 @@ class Retries:
             has_timed_out=isinstance(error.__cause__, TimeoutError),
             has_bad_certificate=isinstance(error.__cause__, ssl.SSLCertVerificationError),
             is_of_one_op=failure.is_of_one_op,
-            retry_after=error.problem.get("retry_after_ms", 0) / 1000,
+            is_gateway_refusal=error._gateway_delay is not None,
+            retry_after=error._gateway_delay or error.problem.get("retry_after_ms", 0) / 1000,
             duration=now - attempt.age.started_at,
             now=now,
             time_left=self._deadline.time_left(),

@@ -299,6 +299,7 @@ impl<'a> Attempts<'a> {
             error: &failed.error,
             has_timed_out: code.is_none() && duration >= self.policy.silence_limit / 2,
             is_of_one_op: failed.is_of_one_op,
+            is_gateway_refusal: failed.is_gateway_refusal,
             retry_after: failed.retry_after,
             duration,
             now,

@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use firn_api::code::Code;
 use http::Method;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
@@ -217,7 +216,7 @@ impl Transport {
 
     /// Waits until the next attempt is due, or returns the error of the call.
     async fn retry_alone(&self, attempts: &mut Attempts<'_>, failed: AttemptError) -> Result<()> {
-        if failed.error.code() == Some(Code::RateLimited) {
+        if failed.is_rate_limit_of_store() {
             self.shared.groups.suspension.begin();
         }
         if failed.is_final() {

@@ -240,7 +240,7 @@ impl Flight<'_> {
     /// Fails or repeats the calls whose result has not arrived.
     fn fail(self, failed: &AttemptError) {
         let was_not_run = is_refusal_of_groups(failed);
-        if was_not_run || failed.error.code() == Some(Code::RateLimited) {
+        if was_not_run || failed.is_rate_limit_of_store() {
             self.transport.shared.groups.suspension.begin();
         }
         for caller in self.callers.into_iter().flatten() {

@@ -107,6 +107,7 @@ fn failure_of(mut problem: Problem) -> AttemptError {
     AttemptError {
         retry_after,
         is_of_one_op: true,
+        is_gateway_refusal: false,
         error: Error::api(problem),
     }
 }

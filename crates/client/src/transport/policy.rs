@@ -122,6 +122,8 @@ pub(super) struct FailedAttempt<'a> {
     pub(super) has_timed_out: bool,
     /// Whether the error concerns only one operation of a grouped request, and not the request as a whole.
     pub(super) is_of_one_op: bool,
+    /// Whether a proxy has answered with 429 or 503 in place of the store.
+    pub(super) is_gateway_refusal: bool,
     pub(super) retry_after: Option<Duration>,
     pub(super) duration: Duration,
     pub(super) now: Instant,
@@ -243,7 +245,8 @@ impl Policy {
         let Some(mut pause) = self.choose_pause(failed, remedy) else {
             return self.give_up(code, decision);
         };
-        let takes_token = adds_load(failed.error) && !self.start.is_renewal;
+        let is_load = failed.is_gateway_refusal || adds_load(failed.error);
+        let takes_token = is_load && !self.start.is_renewal;
         if takes_token {
             pause = pause.max(failed.token_wait);
         }

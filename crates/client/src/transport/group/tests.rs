@@ -385,6 +385,24 @@ async fn a_rate_limit_suspends_groups() {
 }
 
 #[tokio::test]
+async fn a_group_that_a_gateway_limits_is_sent_again_as_a_group() {
+    for headers in ["", "retry-after: 0\r\n"] {
+        let (mut mock, client) = start().await;
+        let call = put(&client, "a");
+        let first = mock.next().await;
+        let ops = first.ops();
+        first.respond(429, headers, "Too Many Requests").await;
+        let server = async {
+            let retry = mock.next().await;
+            assert_eq!(retry.line, "POST /v1/group");
+            assert_eq!(retry.ops(), ops);
+            retry.answer_all().await;
+        };
+        tokio::join!(async { call.await.unwrap().unwrap() }, server);
+    }
+}
+
+#[tokio::test]
 async fn a_refused_idempotency_key_is_left_out() {
     let (mut mock, client) = start().await;
     let call = put(&client, "a");

@@ -58,14 +58,17 @@ fn error_of(failed: &Value) -> Error {
 fn step(policy: &mut Policy, origin: Instant, failed: &Value) -> Value {
     let failed = with_defaults("failed", failed);
     let error = error_of(&failed);
+    let is_gateway_refusal = failed["is_gateway_refusal"] == true;
     // The server suggests a delay with these errors, and with no others.
-    let has_delay = error
-        .code()
-        .is_some_and(|code| code.is_transient() || code == Code::NotLeader);
+    let has_delay = is_gateway_refusal
+        || error
+            .code()
+            .is_some_and(|code| code.is_transient() || code == Code::NotLeader);
     let decision = policy.on_failure(&FailedAttempt {
         error: &error,
         has_timed_out: failed["has_timed_out"] == true,
         is_of_one_op: failed["is_of_one_op"] == true,
+        is_gateway_refusal,
         retry_after: has_delay.then(|| time(&failed["retry_after_ms"])),
         duration: time(&failed["duration_ms"]),
         now: origin + time(&failed["now_ms"]),
