@@ -11,7 +11,7 @@ import type { Bounds } from './bounds.js';
 import { FirnError, hasCode } from './errors.js';
 import { get } from './keys.js';
 import { readRange } from './range.js';
-import { Backoff, Notifier, Stopwatch } from './time.js';
+import { Backoff, Notifier, sleepInBackground, Stopwatch } from './time.js';
 import { untraced } from './tracing.js';
 import type { Transport } from './transport.js';
 import { Entry, type KeyLike, toBinary } from './values.js';
@@ -25,7 +25,9 @@ const SWEEP_INTERVAL_MS = 500;
 /** Our clock may run this much faster than the store's. */
 const CLOCK_RATIO = 17 / 16;
 const TYPES = ['string', 'json'];
-const FATAL = ['unauthenticated', 'permission_denied'];
+const NO_ACCESS = ['unauthenticated', 'permission_denied'];
+/** Longer than a usual backoff, because the store hashes a wrong password for each attempt. */
+const ACCESS_POLL_MS = 5000;
 const READ_AGAIN = ['version_too_old', 'invalid_argument', 'namespace_not_found'];
 
 /** How long the heartbeats of one connection have waited in buffers. */
@@ -92,7 +94,7 @@ export class Mirror {
 
   /**
    * Waits until the entries or `isCurrent` differ from when this last returned. Returns false after the timeout or
-   * `close`. Throws the error that has stopped the mirror for good.
+   * `close`. Throws while the user has no access, and after the client's signal was aborted.
    */
   async changed(timeoutMs = Infinity): Promise<boolean> {
     if (typeof timeoutMs !== 'number' || Number.isNaN(timeoutMs)) throw new TypeError('timeoutMs must be a number');
@@ -130,6 +132,7 @@ export class Mirror {
       if (TYPES.includes(entry.type)) this.put(entry);
     }
     this.watch = Watch.withTime(this.transport, this.path, { ...this.bounds, token: watchToken });
+    this.failure = undefined;
     this.confirmed = { at: started, forMs: CURRENT_MS };
     this.readAgainAfterMs = Math.max(READ_AGAIN_MS, started.elapsedMs() / READ_SHARE);
   }
@@ -137,18 +140,22 @@ export class Mirror {
   private async follow(): Promise<void> {
     const backoff = new Backoff(Infinity);
     const { signal } = this.transport;
-    while (!this.isClosed && !this.failure) {
+    while (!this.isClosed) {
       try {
         await (this.watch ? this.takeLine(this.watch) : this.read());
         this.news.notify();
       } catch (error) {
         // The watch resumes at the line that has failed.
         this.watch?.disconnect();
-        if (signal?.aborted || !(error instanceof FirnError) || hasCode(error, FATAL)) this.failure = { error };
+        const isFatal = signal?.aborted || !(error instanceof FirnError);
+        const lacksAccess = hasCode(error, NO_ACCESS);
+        if (isFatal || lacksAccess) this.failure = { error };
         if (hasCode(error, ['namespace_not_found'])) this.clear();
-        if (hasCode(error, READ_AGAIN)) this.watch = undefined;
+        if (lacksAccess || hasCode(error, READ_AGAIN)) this.watch = undefined;
         this.news.notify();
-        await backoff.wait(signal);
+        if (isFatal) return;
+        // A program may give up at the error of `changed`, and must then be able to exit.
+        await (lacksAccess ? sleepInBackground(ACCESS_POLL_MS) : backoff.wait(signal));
       }
     }
   }

@@ -39,6 +39,14 @@ export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   await new Notifier().wait(ms, signal);
 }
 
+/** A sleep that does not keep the process running. */
+export function sleepInBackground(ms: number): Promise<void> {
+  return new Promise((resolve) => {
+    const timer: unknown = startTimer(resolve, ms);
+    (timer as { unref?(): void }).unref?.();
+  });
+}
+
 export function pauseAfter(failingMs: number): number {
   return backoffMs(failingMs, Math.random());
 }

@@ -36,6 +36,8 @@ const READ_AGAIN_AFTER: Duration = Duration::from_secs(2);
 /// The interval between re-reads is at least this many times the duration of a read, so they take at most 10 % of the
 /// time.
 const READ_TIME_DIVISOR: u32 = 10;
+/// Longer than a usual backoff, because the store hashes a wrong password for each attempt.
+const ACCESS_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Allowance for clock drift: the store's clock may run slower than this machine's by `1 / DRIFT_DIVISOR`.
 const DRIFT_DIVISOR: u32 = 16;
 
@@ -82,7 +84,7 @@ struct State {
     /// Counts the changes of `copy`.
     revision: u64,
     confirmation: Confirmation,
-    /// Why the task has ended.
+    /// The refusal of the user, until the range has been read again.
     failure: Option<Error>,
 }
 
@@ -177,7 +179,7 @@ impl Mirror {
     /// Waits until the entries or [`Mirror::is_current`] have changed since this last returned. Cancel safe.
     ///
     /// # Errors
-    /// The mirror has stopped for good, because its user may no longer read the range.
+    /// The user may not read the range. The mirror keeps trying, and this fails until it has succeeded.
     pub async fn changed(&mut self) -> Result<()> {
         loop {
             let (revision, time_left) = {
@@ -221,22 +223,25 @@ struct Follower {
 impl Follower {
     async fn run(mut self, first: Watch) {
         let Err(mut error) = self.follow(first).await;
-        while !matches!(
-            error.code(),
-            Some(Code::Unauthenticated | Code::PermissionDenied)
-        ) {
-            if error.code() == Some(Code::NamespaceNotFound) {
-                self.apply(vec![Update::RemoveAll]);
-            }
-            let failing_for = self
-                .first_failed_at
-                .get_or_insert_with(Instant::now)
-                .elapsed();
-            sleep(pause_after(failing_for)).await;
+        loop {
+            sleep(self.on_error(error)).await;
             let Err(next) = self.start_over().await;
             error = next;
         }
-        self.state.send_modify(|state| state.failure = Some(error));
+    }
+
+    /// Returns the pause before the next attempt.
+    fn on_error(&mut self, error: Error) -> Duration {
+        match error.code() {
+            Some(Code::Unauthenticated | Code::PermissionDenied) => {
+                self.state.send_modify(|state| state.failure = Some(error));
+                return ACCESS_POLL_INTERVAL;
+            }
+            Some(Code::NamespaceNotFound) => self.apply(vec![Update::RemoveAll]),
+            _ => {}
+        }
+        let first_failed_at = self.first_failed_at.get_or_insert_with(Instant::now);
+        pause_after(first_failed_at.elapsed())
     }
 
     async fn start_over(&mut self) -> Result<Infallible> {
@@ -267,6 +272,7 @@ impl Follower {
             std::mem::swap(&mut state.copy, &mut copy);
             state.revision += u64::from(has_changed);
             state.confirmation = confirmation;
+            state.failure = None;
         });
         Ok(watch)
     }
@@ -344,6 +350,32 @@ impl Follower {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mock::{Mock, TIMEOUT};
+
+    async fn answer_with_empty_range(mock: &mut Mock) {
+        let page = r#"{"entries":[],"count":0,"watch_token":"token"}"#;
+        mock.next().await.respond(200, "", page).await;
+    }
+
+    #[tokio::test]
+    async fn a_mirror_fails_without_access_and_goes_on_when_that_returns() {
+        let mut mock = Mock::start().await;
+        let client = Client::builder(&mock.address).deadline(TIMEOUT);
+        let client = client.build().unwrap();
+        let opening = client.mirror(ScanOptions::default());
+        let (mirror, ()) = tokio::join!(opening, answer_with_empty_range(&mut mock));
+        let mut mirror = mirror.unwrap();
+        mock.next().await.refuse(Code::PermissionDenied).await;
+        while mirror.changed().await.is_ok() {}
+        assert!(!mirror.is_current());
+
+        tokio::time::pause();
+        tokio::time::advance(TIMEOUT).await;
+        tokio::time::resume();
+        answer_with_empty_range(&mut mock).await;
+        let _watch = mock.next().await;
+        assert!(mirror.state.borrow().failure.is_none());
+    }
 
     #[test]
     fn a_heartbeat_that_has_waited_in_the_socket_makes_no_copy_current() {

@@ -9,6 +9,7 @@ import { createConnection, Socket } from 'node:net';
 import { beforeEach, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
+import { until } from './support.mjs';
 
 const installed = createRequire(`${process.cwd()}/`).resolve('firn-client');
 const { Batch, Client, FirnError, Json, OutcomeUnknown } = await import(installed);
@@ -491,7 +492,14 @@ test('a busy mirror of an older server is confirmed by reading', { timeout: 60_0
   await waitForWatch(mirror);
 });
 
-test('a mirror stops without permission', async () => {
-  await script('pass,refuse permission_denied');
-  await assert.rejects(reach(await proxied.mirror(), 'never'), { code: 'permission_denied' });
+test('a mirror fails without access, and goes on when that returns', async () => {
+  await script(`pass${',refuse permission_denied'.repeat(1000)}`);
+  using mirror = await proxied.mirror();
+  await assert.rejects(reach(mirror, 'never'), { code: 'permission_denied' });
+  assert.equal(mirror.isCurrent, false);
+  await db.put('d', '0');
+  await script();
+  await until('the mirror', () => mirror.isCurrent);
+  await reach(mirror, 'abcd');
+  await waitForWatch(mirror);
 });

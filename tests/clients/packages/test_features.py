@@ -534,9 +534,20 @@ class Mirrors(Case):
             script()
             self.wait_for_watch(mirror)
 
-    def test_a_mirror_stops_without_permission_or_client(self):
-        script("pass,refuse permission_denied")
-        self.assertRaisesRegex(FirnError, "permission_denied", self.reach, self.proxied.mirror(), "never")
+    def test_a_mirror_fails_without_access_and_goes_on_when_that_returns(self):
+        self.enterContext(patch("firn_client._mirror._ACCESS_POLL_SECONDS", 0.2))
+        for code in ["permission_denied", "unauthenticated"]:
+            script("pass" + f",refuse {code}" * 1000)
+            with self.proxied.mirror() as mirror:
+                self.assertRaisesRegex(FirnError, code, self.reach, mirror, "never")
+                self.assertFalse(mirror.is_current)
+                self.db.put("d", code)
+                script()
+                until(lambda: mirror.is_current)
+                self.assertEqual(mirror.get("d").text(), code)
+                self.wait_for_watch(mirror)
+
+    def test_a_mirror_stops_without_its_client(self):
         mirror = self.db.mirror()
         self.db.close()
         self.assertRaisesRegex(FirnError, "client_closed", self.reach, mirror, "never")

@@ -36,7 +36,9 @@ _SWEEP_INTERVAL_MS = 500
 # Our clock may run this much faster than the store's.
 _CLOCK_RATIO = 17 / 16
 _TYPES = {"string", "json"}
-_FATAL = {"unauthenticated", "permission_denied", "client_closed"}
+_NO_ACCESS = {"unauthenticated", "permission_denied"}
+# Longer than a usual backoff, because the store hashes a wrong password for each attempt.
+_ACCESS_POLL_SECONDS = 5.0
 _READ_AGAIN = {"version_too_old", "invalid_argument", "namespace_not_found"}
 
 
@@ -112,7 +114,7 @@ class AsyncMirror:
     async def changed(self, timeout: Duration | None = None) -> bool:
         """Waits until the entries or `is_current` differ from when this last returned.
 
-        Returns `False` after the timeout or `close`. Raises the error that has stopped the mirror for good.
+        Returns `False` after the timeout or `close`. Raises while the user has no access, or the client is closed.
         """
         deadline = time.monotonic() + (math.inf if timeout is None else to_seconds(timeout))
         seen = self._seen
@@ -188,6 +190,7 @@ class AsyncMirror:
         self._replace([entry for entry in snapshot.entries if entry.type in _TYPES])
         self._watch_from(snapshot.watch_token)
         self._confirmed = (started, _CURRENT_SECONDS)
+        self._error = None
         self._read_again_after = max(_READ_AGAIN_SECONDS, started.elapsed() / _READ_SHARE)
         self._notify()
 
@@ -215,8 +218,12 @@ class AsyncMirror:
                     await self._take(line)
                     must_read = "op" in line and self._is_overdue()
             except FirnError as error:
-                if error.code in _FATAL:
+                if error.code == "client_closed":
                     raise
+                if error.code in _NO_ACCESS:
+                    must_read = True
+                    await self._wait_for_access(error)
+                    continue
                 if error.code == "namespace_not_found":
                     self._replace([])
                     self._notify()
@@ -224,6 +231,15 @@ class AsyncMirror:
                 # The watch resumes at the line that has failed.
                 self._watch._disconnect()
                 await backoff.wait()
+
+    async def _wait_for_access(self, error: FirnError) -> None:
+        self._error = error
+        self._notify()
+        await self._watch.close()
+        # Only `close` ends this wait early.
+        news = self._news
+        if not self._is_closed:
+            await news.wait(_ACCESS_POLL_SECONDS)
 
     def _is_overdue(self) -> bool:
         confirmed_at, _ = self._confirmed

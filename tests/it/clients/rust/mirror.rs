@@ -61,7 +61,8 @@ fn a_mirror_shows_no_half_batch_says_that_it_is_behind_and_starts_over() {
     db.batch(Batch::new().delete("a").put("b", "second"))
         .unwrap();
     wait_for(&mut mirror, "a", false);
-    proxy.script("refuse version_too_old,pass,cut third,refuse permission_denied");
+    let refusals = ",refuse permission_denied".repeat(1_000);
+    proxy.script(&format!("refuse version_too_old,pass,cut third{refusals}"));
     wait_for(&mut mirror, "b", true);
     db.put("c", "third").unwrap();
     let error = until("the mirror goes on", || mirror.changed(TIMEOUT).err());
