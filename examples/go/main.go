@@ -11,10 +11,12 @@ import (
 	"fmt"
 	"io"
 	"log"
+	mathrand "math/rand"
 	"os"
 	"strings"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -48,21 +50,40 @@ func connect(addresses []string) (*grpc.ClientConn, error) {
 	return grpc.Dial("firn:///"+addresses[0], grpc.WithResolvers(nodes), roundRobin, grpc.WithInsecure())
 }
 
-// retry repeats a call while its node is down, is silent or has no leader. A write needs an idempotency key for that.
+// retry repeats a call while its node is down, silent, overloaded or has no leader. A write needs an idempotency key.
 func retry(ctx context.Context, call func(context.Context) error) error {
 	for {
 		attempt, cancel := context.WithTimeout(ctx, attemptTimeout)
 		err := call(attempt)
 		cancel()
-		if code := status.Code(err); code != codes.Unavailable && code != codes.DeadlineExceeded {
+		pause, mayPass := pauseAfter(status.Convert(err))
+		if !mayPass {
 			return err
 		}
+		// The random part keeps clients that were refused together from returning together.
+		pause += time.Duration(mathrand.Int63n(int64(pause)))
 		select {
 		case <-ctx.Done():
 			return err
-		case <-time.After(retryPause):
+		case <-time.After(pause):
 		}
 	}
+}
+
+// pauseAfter returns the time until the next attempt, and whether that attempt may end differently.
+func pauseAfter(failure *status.Status) (time.Duration, bool) {
+	switch failure.Code() {
+	case codes.Unavailable, codes.DeadlineExceeded:
+		return retryPause, true
+	case codes.ResourceExhausted:
+		// An overload or a rate limit names a delay. A message that is too large does not.
+		for _, detail := range failure.Details() {
+			if info, ok := detail.(*errdetails.RetryInfo); ok {
+				return retryPause + info.RetryDelay.AsDuration(), true
+			}
+		}
+	}
+	return 0, false
 }
 
 // withIdempotencyKey returns the context for one write. However often that is sent, it is applied once.
