@@ -1,6 +1,7 @@
 /** One request and its response. */
 
 import { errorOf, FirnError, type Problem } from './errors.js';
+import { untraced } from './tracing.js';
 import { type Failure, isBadCertificate, type Listener, type Message, type Transfer, type Wire } from './wire.js';
 
 const FIRST_SUCCESS = 200;
@@ -69,7 +70,7 @@ export class Exchange implements Listener {
     private readonly timer: Timer,
   ) {
     this.base = wire.base;
-    this.#transfer = wire.send(message, this);
+    this.#transfer = untraced(() => wire.send(message, this));
   }
 
   /** Returns when the headers of a successful response have arrived. */

@@ -6,7 +6,6 @@
  */
 
 import { Notifier } from './time.js';
-import { untraced } from './tracing.js';
 import type { Transport } from './transport.js';
 import { type Key, toBinary } from './values.js';
 import { Watch } from './watch.js';
@@ -63,7 +62,7 @@ export class LockLine {
     if (this.watching || this.lines.watches >= MOST_WATCHES) return;
     this.watching = new AbortController();
     const { signal } = this.watching;
-    void untraced(() => this.follow(transport.withSignal(signal)));
+    void this.follow(transport.withSignal(signal));
   }
 
   private first(): Notifier | undefined {

@@ -25,7 +25,6 @@ import type { LockLine } from './lock-line.js';
 import { LockQueue, type LockTicket, queueKeyOf } from './lock-queue.js';
 import { isRetried } from './policy.js';
 import { Backoff, Notifier, sleep } from './time.js';
-import { untraced } from './tracing.js';
 import { post, type Transport } from './transport.js';
 import type { Key } from './values.js';
 
@@ -103,7 +102,7 @@ export class LockWait<T> {
     let taken = wasFirst ? await this.step(arrival, ticket) : undefined;
     while (taken === undefined && this.time.timeLeftMs() > 0) {
       this.transport.signal?.throwIfAborted();
-      if (this.line.isFirst(this.notifier)) taken = await this.step(await untraced(() => this.look()), ticket);
+      if (this.line.isFirst(this.notifier)) taken = await this.step(await this.look(), ticket);
       else await this.notifier.wait(this.time.timeLeftMs(), this.transport.signal);
     }
     return taken;
@@ -230,7 +229,7 @@ export class LockWait<T> {
 
   /** One short attempt, so that a store that takes no writes does not lengthen the wait. */
   private async writeQueue(transport: Transport, { ops }: Batch): Promise<void> {
-    await untraced(() => transport.attemptOnce(post(`${this.claim.path}/batch`, { ops }, true)));
+    await transport.attemptOnce(post(`${this.claim.path}/batch`, { ops }, true));
   }
 }
 

@@ -13,7 +13,7 @@ import { type Claim, LockWait } from './lock-wait.js';
 import { keyOp, type Op, putOp } from './op.js';
 import { uniqueId } from './random.js';
 import { Backoff, Notifier, pauseAfter, Stopwatch } from './time.js';
-import { traced, untraced } from './tracing.js';
+import { traced } from './tracing.js';
 import type { Transaction } from './transaction.js';
 import { Transport } from './transport.js';
 import { checkNames, checkOptions, type Entry, type Key, keyBytes, type KeyLike, toBinary } from './values.js';
@@ -179,7 +179,7 @@ export class Lock {
       this.lease = new Lease(ttlMs);
       await this.rewrite(this.transport);
     }
-    if (renew) void untraced(() => this.renew());
+    if (renew) void this.renew();
     return this;
   }
 

@@ -12,7 +12,6 @@ import { FirnError, hasCode } from './errors.js';
 import { get } from './keys.js';
 import { readRange } from './range.js';
 import { Backoff, Notifier, sleepInBackground, Stopwatch } from './time.js';
-import { untraced } from './tracing.js';
 import type { Transport } from './transport.js';
 import { Entry, type KeyLike, toBinary } from './values.js';
 import { eventOf, type Line, Watch, type WatchEvent } from './watch.js';
@@ -74,7 +73,7 @@ export class Mirror {
     const mirror = new Mirror(transport, path, { ...bounds });
     await mirror.read();
     mirror.seen = { revision: mirror.revision, isCurrent: mirror.isCurrent };
-    void untraced(() => mirror.follow());
+    void mirror.follow();
     return mirror;
   }
 

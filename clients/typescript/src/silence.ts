@@ -6,7 +6,6 @@
  */
 
 import { Exchange, FIRST_SERVER_ERROR, fixedTimer, type Timer } from './exchange.js';
-import { untraced } from './tracing.js';
 import { USER_AGENT } from './version.js';
 import type { Wire } from './wire.js';
 
@@ -38,7 +37,7 @@ export class Prober {
     // On a new connection, a load balancer chooses a node anew.
     const headers = { 'user-agent': USER_AGENT, 'kv-probe': this.client.id };
     const message = { method: 'GET', target: '/livez', headers, isAlone: true };
-    const exchange = untraced(() => new Exchange(this.wire, message, fixedTimer(PROBE_TIMEOUT_MS)));
+    const exchange = new Exchange(this.wire, message, fixedTimer(PROBE_TIMEOUT_MS));
     await exchange.finish().catch(() => undefined);
     // A timer can fire a little early, and must not skip its probe.
     this.nextAt = now + intervalMs * 0.9;

@@ -69,7 +69,7 @@ export function tracedIteration<T>(operation: Operation, items: AsyncGenerator<T
   return provider ? iterateInSpan(provider, operation, items) : items;
 }
 
-/** For polls, renewals and probes. An instrumentation of HTTP would add a span for each to the caller's trace. */
+/** For requests. An instrumentation of HTTP would record their URLs, which have keys, and take a miss for a failure. */
 export function untraced<T>(run: () => T): T {
   return withContextValue(SUPPRESS_TRACING, true, run);
 }

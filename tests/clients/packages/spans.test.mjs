@@ -152,8 +152,7 @@ test('waiting for a lock and renewing it add no spans, also of HTTP', async (con
   const span = ownSpans().findLast((each) => operationOf(each) === 'lock');
   const { traceId } = span.spanContext();
   const spans = exporter.getFinishedSpans().filter((each) => each.spanContext().traceId === traceId);
-  // The first look, and the batch that takes the lock.
-  assert.deepEqual(spans.map(({ name }) => name), ['POST', 'POST', 'lock default']);
+  assert.deepEqual(spans.map(({ name }) => name), ['lock default']);
 });
 
 test('a failover is published, and the span names the node that answered', async (context) => {

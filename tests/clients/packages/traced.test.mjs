@@ -2,18 +2,18 @@
 // options. The spans stay in memory. The setup is that of client.test.mjs.
 
 import assert from 'node:assert/strict';
-import { once } from 'node:events';
 import { createRequire } from 'node:module';
 import { beforeEach, test } from 'node:test';
 import { registerProvider } from './provider.mjs';
 
 const require = createRequire(`${process.cwd()}/`);
+const { trace } = require('@opentelemetry/api');
 const { HttpInstrumentation } = require('@opentelemetry/instrumentation-http');
 
 const spans = registerProvider();
 new HttpInstrumentation({ disableIncomingRequestInstrumentation: true }).enable();
 // The instrumentation wraps a module when that is first required.
-const { createServer } = require('node:http');
+require('node:http');
 require('node:https');
 
 const { Batch, Client } = await import(require.resolve('firn-client'));
@@ -21,6 +21,13 @@ const { SERVER, SECURE, PASSWORD } = process.env;
 const db = new Client(SERVER);
 /** A value of this length travels as bytes, so its condition is a header. */
 const LARGE_BYTES = 5000;
+const STATUS_UNSET = 0;
+
+/** Does what an instrumentation of `fetch` does. */
+function tracedFetch(url, init) {
+  trace.getTracer('fetch').startSpan('GET', { attributes: { 'url.full': url } }).end();
+  return fetch(url, init);
+}
 
 beforeEach(() => db.deleteRange({ all: true }));
 
@@ -45,16 +52,17 @@ test('calls and watches keep their credentials over TLS', async (context) => {
   assert.equal(await client.put('a', '1'), (await watch.next()).value.version);
 });
 
-test('a span names the server, which gets the trace', async (context) => {
-  let traceparent;
-  const server = createServer((request, response) => {
-    if (request.url !== '/livez') traceparent = request.headers.traceparent;
-    response.end('{"count":1}');
+for (const [name, settings] of Object.entries({ 'node:http': {}, fetch: { fetch: tracedFetch } })) {
+  test(`with ${name}, no span has a key, and a miss is no failure`, async () => {
+    const client = new Client(SERVER, settings);
+    spans.reset();
+    await client.put('secret', 'x'.repeat(LARGE_BYTES));
+    await client.get('secret/missing');
+    await client.readRange({ prefix: 'secret' });
+    (await client.watch({ prefix: 'secret' })).close();
+    const finished = spans.getFinishedSpans();
+    const names = ['put default', 'get default', 'read_range default', 'watch default'];
+    assert.deepEqual(finished.map((span) => [span.name, span.status.code]), names.map((each) => [each, STATUS_UNSET]));
+    assert.doesNotMatch(JSON.stringify(finished.map(({ attributes }) => attributes)), /secret/);
   });
-  context.after(() => server.close().closeAllConnections());
-  await once(server.listen(0, '127.0.0.1'), 'listening');
-  const { address, port } = server.address();
-  await new Client(`${address}:${port}`).count();
-  const { attributes } = spans.getFinishedSpans().find((span) => traceparent.includes(span.spanContext().spanId));
-  assert.deepEqual([attributes['server.address'], attributes['server.port']], [address, port]);
-});
+}
