@@ -34,8 +34,7 @@ const ALL_BITS = 0xff;
 const SIGN_BIT = 0x80;
 const UUID_BYTES = 16;
 const UUID_FORM = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
-/** FoundationDB's Python package gives 2^64 - 1 the long form, although it fits in eight bytes. */
-const SMALLEST_LONG_INTEGER = 2n ** 64n - 1n;
+const MOST_SHORT_INTEGER_BYTES = 8;
 const MOST_INTEGER_BYTES = 255;
 const MOST_DEPTH = 100;
 
@@ -138,7 +137,7 @@ class Writer {
     if (length > MOST_INTEGER_BYTES) {
       throw new TypeError(`an integer in a tuple has at most ${MOST_INTEGER_BYTES} bytes: pass it as a Uint8Array`);
     }
-    if (magnitude < SMALLEST_LONG_INTEGER) this.bytes.push(isNegative ? ZERO - length : ZERO + length);
+    if (length <= MOST_SHORT_INTEGER_BYTES) this.bytes.push(isNegative ? ZERO - length : ZERO + length);
     else if (isNegative) this.bytes.push(LONG_NEGATIVE, length ^ ALL_BITS);
     else this.bytes.push(LONG_POSITIVE, length);
     this.bytes.push(...(isNegative ? inverted(digits) : digits));

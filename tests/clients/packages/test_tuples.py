@@ -78,6 +78,12 @@ def tuples_of(entries):
     return [entry.key_tuple() for entry in entries]
 
 
+def pack_by_foundationdb(elements):
+    """Its Python package writes 2^64 - 1 and its negative in the long form, against its own specification."""
+    packed = fdb.tuple.pack(elements).replace(b"\x1d\x08" + b"\xff" * 8, b"\x1c" + b"\xff" * 8)
+    return packed.replace(b"\x0b\xf7" + bytes(8), b"\x0c" + bytes(8))
+
+
 class Encoding(unittest.TestCase):
     def test_the_vectors(self):
         for case in VECTORS["sorted"]:
@@ -94,9 +100,9 @@ class Encoding(unittest.TestCase):
 
     def test_the_bytes_are_those_of_foundationdb(self):
         for case in VECTORS["sorted"]:
-            self.assertEqual(fdb.tuple.pack(from_vector(case["tuple"])).hex(), case["hex"])
+            self.assertEqual(pack_by_foundationdb(from_vector(case["tuple"])).hex(), case["hex"])
         for elements in random_tuples(seed=1):
-            self.assertEqual(pack(elements), fdb.tuple.pack(elements))
+            self.assertEqual(pack(elements), pack_by_foundationdb(elements))
 
     def test_tuples_and_their_encodings_sort_alike(self):
         ranks = [rank(elements) for elements in sorted(random_tuples(seed=2), key=pack)]

@@ -38,8 +38,7 @@ _FLOAT_FORMAT = struct.Struct(">f")
 _DOUBLE_FORMAT = struct.Struct(">d")
 _SIGN_BIT = 0x80
 _INVERT = bytes(reversed(range(256)))
-# This would fit in the short form, but FoundationDB's Python package writes it in the long one.
-_SMALLEST_LONG = 2**64 - 1
+_MOST_SHORT_BYTES = 8
 _MOST_INTEGER_BYTES = 255
 _MOST_DEPTH = 100
 
@@ -101,7 +100,7 @@ def _write_integer(packed: bytearray, number: int) -> None:
     if size > _MOST_INTEGER_BYTES:
         raise ValueError(f"an integer in a tuple has {size} bytes, of at most {_MOST_INTEGER_BYTES}: use a smaller one")
     body = magnitude.to_bytes(size, "big")
-    if magnitude < _SMALLEST_LONG:
+    if size <= _MOST_SHORT_BYTES:
         packed.append(_ZERO - size if number < 0 else _ZERO + size)
     else:
         packed.append(_LONG_NEGATIVE if number < 0 else _LONG_POSITIVE)

@@ -43,8 +43,7 @@ const END: u8 = 0x00;
 /// Says that the zero before it is content.
 pub(super) const ESCAPE: u8 = 0xff;
 const SIGN_BIT: u8 = 0x80;
-/// FoundationDB's Python package writes this magnitude in the long form, although it has only eight bytes.
-const MIN_LONG_MAGNITUDE: u128 = u64::MAX as u128;
+const MAX_SHORT_INTEGER_BYTES: u8 = 8;
 pub(super) const MAX_DEPTH: usize = 100;
 
 /// Appends an element of the outermost tuple.
@@ -93,7 +92,7 @@ fn encode_integer(integer: i128, out: &mut Vec<u8>) {
     let zero_bytes = magnitude.leading_zeros() / u8::BITS;
     let digits = &magnitude.to_be_bytes()[zero_bytes as usize..];
     let length = digits.len() as u8;
-    match (magnitude >= MIN_LONG_MAGNITUDE, is_negative) {
+    match (length > MAX_SHORT_INTEGER_BYTES, is_negative) {
         (false, false) => out.push(ZERO + length),
         (false, true) => out.push(ZERO - length),
         (true, false) => out.extend([LONG_POSITIVE, length]),
