@@ -34,6 +34,13 @@ with Client("{address}") as db:
     for number in range(2500):
         writer.put(str(number), "")
 """,
+    "blocking, with gevent and real threads": """
+import gevent.monkey
+gevent.monkey.patch_all(thread=False, ssl=False)
+writer = Client("{address}").bulk_writer()
+for number in range(2500):
+    writer.put(str(number), "")
+""",
     "async": """
 async def main():
     writer = AsyncClient("{address}").bulk_writer()

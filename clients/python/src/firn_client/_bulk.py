@@ -28,6 +28,7 @@ from ._batch import duration
 from ._bulk_part import Part, Write
 from ._errors import BulkFailure, BulkWriteFailed, FirnError, forked_error
 from ._fork import count_forks, this_process
+from ._gevent import prepare_for_exit
 from ._io import BlockingIo, run_blocking
 from ._session import Session
 from ._transport import Transport
@@ -50,8 +51,8 @@ _writers: "weakref.WeakValueDictionary[int, AsyncBulkWriter]" = weakref.WeakValu
 class AsyncBulkWriter:
     """Sends puts and deletes in batches, and keeps the order for each key. `async with` closes it.
 
-    A write is certain only after `flush` or `close`. Each one that fails goes to `on_failure`, during a later call of the
-    writer. Without a callback, that call raises `BulkWriteFailed`, and a put or delete that raises is not taken.
+    A write is certain only after `flush` or `close`. Each one that fails goes to `on_failure`, during a later call of
+    the writer. Without a callback, that call raises `BulkWriteFailed`, and a put or delete that raises is not taken.
     """
 
     def __init__(self, transport: Transport, path: str, on_failure: OnFailure | None) -> None:
@@ -70,6 +71,7 @@ class AsyncBulkWriter:
         self._failures: deque[BulkFailure] = deque()
         self._is_closed = False
         _writers[id(self)] = self
+        prepare_for_exit()
 
     def __del__(self) -> None:
         self._warn_of_losses()
@@ -241,7 +243,8 @@ class AsyncBulkWriter:
         self._failures.clear()
         self._sealed = []
         self._open = None
-        warnings.warn(f"a bulk writer was not closed, and {lost} writes may be lost{cause}", RuntimeWarning, 1)
+        message = f"a bulk writer was not closed, and {lost} writes may be lost{cause}"
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
 
     async def _report(self) -> None:
         """Runs in the producer's task or thread, so that the callback needs no lock, and its exceptions are seen."""

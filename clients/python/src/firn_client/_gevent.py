@@ -28,6 +28,12 @@ def has_hub_per_thread() -> bool:
     return is_patched is not None and is_patched("socket") and not is_patched("threading")
 
 
+def prepare_for_exit() -> None:
+    """gevent's resolver imports its pool of threads at the first connection, which fails once Python is exiting."""
+    if "gevent.monkey" in sys.modules:
+        importlib.import_module("gevent.threadpool")
+
+
 class GreenletLock:
     """The part of `threading.Lock` that a wakeup uses. It begins locked, and any thread may release it."""
 

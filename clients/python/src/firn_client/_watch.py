@@ -10,6 +10,7 @@ from ._bounds import Bounds, query_of
 from ._deadline import Deadline
 from ._errors import FirnError, error_of
 from ._fork import this_process
+from ._gevent import Hub
 from ._http import Connection, Request, Timer
 from ._io import BlockingIo
 from ._queue_key import is_queue_key
@@ -82,7 +83,7 @@ class AsyncWatch:
         self, transport: Transport, path: str, options: dict[str, object], token: str | None, wants_time: bool = False
     ) -> None:
         self._connection: Connection | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop: asyncio.AbstractEventLoop | Hub | None = None
         self._process = this_process()
         self.token = token or ""
         self.unreachable_shards: list[int] = []
@@ -97,7 +98,7 @@ class AsyncWatch:
 
     def __del__(self) -> None:
         """The pool would keep the connection of a watch that was not closed. This may run in any thread."""
-        if self._loop is None:
+        if not isinstance(self._loop, asyncio.AbstractEventLoop):
             self._disconnect()
         elif self._connection and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._pool.discard, self._connection)
