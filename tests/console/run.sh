@@ -27,7 +27,7 @@ if [ ! -d node_modules/playwright-core ]; then
 fi
 cp "$here"/*.mjs .
 status=0
-for test in ${CONSOLE_TESTS:-console.mjs browser.mjs shards.mjs tuples.mjs}; do
+for test in ${CONSOLE_TESTS:-$(cd "$here" && grep -l '^await run(' ./*.mjs)}; do
     "$root/tests/isolated.sh" node "$test" "$binary" "$browser" || status=1
 done
 exit $status

@@ -200,7 +200,7 @@ class Pane {
   edit(found, text, ends) {
     const { key } = this;
     const area = make('textarea', { 'aria-label': 'Value', spellcheck: 'false', value: (found.isDocument && jsonOf(text)) || text });
-    const expiry = make('input', { value: found.expires ? 'unchanged' : 'never', size: '10', list: 'expiries' });
+    const expiry = make('input', { value: 'unchanged', size: '10', list: 'expiries' });
     const expiryBar = make('div', { class: 'bar' }, make('label', {}, 'Expires in', expiry), make('span', { class: 'faint' }, '30s, 5m, 2h, 7d, never'));
     const save = () => this.save(key, found, encode(area.value.replaceAll('\n', ends)), expiry.value);
     // `save` shows its own result.
@@ -232,9 +232,14 @@ class Pane {
     const now = await lookUp(this.ns, key);
     const what = now ? 'The key has been modified since you opened it.' : 'The key has been deleted since you opened it.';
     const answers = [{ text: 'Overwrite', value: 'mine', kind: 'danger' }, now && { text: 'Show current value', value: 'theirs', kind: 'main' }].filter(Boolean);
-    const answer = await question('Write conflict', [make('p', { class: 'key' }, readableKey(key)), make('p', {}, `${what} Your change was not saved.`)], answers);
+    const losesExpiry = !now && found.expires && expiry.trim() === 'unchanged';
+    const effect = losesExpiry ? ' Overwriting creates it without an expiry. To set one, cancel and fill in "Expires in".' : '';
+    const answer = await question('Write conflict', [make('p', { class: 'key' }, readableKey(key)), make('p', {}, `${what} Your change was not saved.${effect}`)], answers);
     if (answer === 'theirs') await this.open(key);
-    if (answer === 'mine') await this.save(key, { ...found, version: now && `"${now.version}"` }, bytes, expiry);
+    if (answer !== 'mine') return;
+    // The expiry belongs to the version. The old one may have passed, and would then delete the key.
+    const expires = now?.expires_at_ms ? (now.expires_at_ms / 1000).toFixed(3) : null;
+    await this.save(key, { ...found, version: now && `"${now.version}"`, expires }, bytes, expiry);
   }
 
   async remove(version) {
