@@ -2,6 +2,7 @@
 
 import { json, loadStatus, post } from './api.js';
 import { button, count, make, note, question, span, STATE_CLASSES, table, time } from './page.js';
+import { redraw } from './redraw.js';
 
 // What can be done with a node, and what is asked before.
 const CHANGES = {
@@ -36,8 +37,7 @@ async function change(name, { node, http, peer }, again) {
   }
 }
 
-const stateOf = ({ node, state, reason }) =>
-  make('span', { class: STATE_CLASSES[state], 'data-node': node }, `● ${state}`, reason && make('small', {}, reason));
+const stateOf = ({ state, reason }) => make('span', { class: STATE_CLASSES[state] }, `● ${state}`, reason && make('small', {}, reason));
 
 function page(cluster, health, events, again) {
   const hasLeader = cluster.leader !== null && ['healthy', 'degraded'].includes(health.state);
@@ -49,13 +49,13 @@ function page(cluster, health, events, again) {
     const role = member.role === 'leader' && !hasLeader ? 'voter' : member.role;
     return [
       `${member.node}${isHere ? ' (this node)' : ''}`,
-      stateOf({ node: member.node, state, reason }),
+      stateOf({ state, reason }),
       standby ? make('span', {}, 'standby', behind != null && make('small', {}, `${(behind / 1000).toFixed(1)} s behind`)) : role,
       member.http || member.peer,
       version || (state === 'live' ? 'older release' : '–'),
       make('span', { class: lag > 1000 ? 'warn' : null }, lag == null ? '–' : count(lag)),
       heard,
-      make('span', { class: 'bar' }, changesOf(member, state, standby).map((name) => button(CHANGES[name].text, () => change(name, member, again), { class: CHANGES[name].kind }))),
+      make('span', { class: 'bar' }, changesOf(member, state, standby).map((name) => button(CHANGES[name].text, () => change(name, member, again), { id: `${name}-${member.node}`, class: CHANGES[name].kind }))),
     ];
   });
   const knows = cluster.members.map((member) => member.knows_level || 0);
@@ -73,19 +73,21 @@ function page(cluster, health, events, again) {
     cluster.trouble && note(`This node is not ready: ${cluster.trouble}`, 'bad'),
     table(['Node', 'State', 'Role', 'Address', 'Version', '#Lag (entries)', '#Last contact', 'Actions'], rows, 'None.', true),
     health.replicas && make('p', { class: health.replicas.state === 'different' ? 'bad' : null }, `Replicas: ${health.replicas.summary} `,
-      health.replicas.running ? `Comparing: ${count(health.replicas.running.entries)} entries so far.` : health.replicas.state !== 'single' && button('Compare now', compare)),
-    make('p', {}, `Format version: ${cluster.level}. `, canRise && button('Upgrade', raise)),
+      health.replicas.running ? `Comparing: ${count(health.replicas.running.entries)} entries so far.` : health.replicas.state !== 'single' && button('Compare now', compare, { id: 'compare' })),
+    make('p', {}, `Format version: ${cluster.level}. `, canRise && button('Upgrade', raise, { id: 'upgrade' })),
     make('h2', {}, 'Events'),
     table(['Time', 'Event'], events.filter((event) => /, term \d|joined|left/.test(event.text)).map((event) => [time(event.at_ms), event.text]), 'No events in the last hour.'),
   ].filter(Boolean);
 }
 
 export async function show(main, _, failed) {
+  let known = null;
+  const draw = (status) => redraw(main, page(known.cluster, status.cluster, known.events, (text) => load(text).catch(failed)));
   const load = async (trouble) => {
     const cluster = await json('/v1/cluster');
     const { events } = await json('/v1/admin/history').catch(() => ({ events: [] }));
-    const status = await loadStatus();
-    main.replaceChildren(...page(cluster, status.cluster, events, (text) => load(text).catch(failed)));
+    known = { cluster, events };
+    draw(await loadStatus());
     if (trouble) main.prepend(note(trouble, 'bad'));
   };
   try {
@@ -96,13 +98,10 @@ export async function show(main, _, failed) {
     return () => {};
   }
   const timer = setInterval(() => {
-    const isBusy = document.hidden || document.querySelector('dialog[open]') || main.contains(document.activeElement);
-    if (!isBusy) load().catch(failed);
+    if (!document.hidden) load().catch(failed);
   }, 2000);
-  // The states follow the banner, even while the rest of the page stands still.
-  const showStates = (event) => {
-    for (const member of event.detail.cluster?.members ?? []) main.querySelector(`[data-node="${member.node}"]`)?.replaceWith(stateOf(member));
-  };
+  // The table agrees with the banner, whoever has asked for the status.
+  const showStates = (event) => draw(event.detail);
   addEventListener('status', showStates);
   return () => {
     clearInterval(timer);

@@ -2,6 +2,7 @@
 
 import { ask, json, loadStatus, prose } from './api.js';
 import { count, duration, make, note, problemsOf, restorePoint, size, span, STATE_CLASSES, table, time } from './page.js';
+import { redraw } from './redraw.js';
 
 const NS = 'http://www.w3.org/2000/svg';
 const [WIDTH, HEIGHT] = [600, 100];
@@ -25,7 +26,7 @@ function plot(title, samples, series, print) {
   const now = Date.now();
   const from = Math.max(now - 3600e3, samples.length ? samples[0].at_ms : now - 1);
   const xOf = (sample) => ((sample.at_ms - from) / (now - from)) * WIDTH;
-  const svg = drawn('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', role: 'img', tabindex: 0, 'data-plot': title });
+  const svg = drawn('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', role: 'img', tabindex: 0, id: `plot-${title.replaceAll(' ', '-')}` });
   svg.setAttribute('aria-label', `${title}: now ${values.map((line) => label(line.at(-1))).join(', ')}`);
   for (const share of [0, 0.5, 1]) svg.append(drawn('line', { x1: 0, x2: WIDTH, y1: HEIGHT * share, y2: HEIGHT * share }));
   series.forEach(([, kind], nth) => {
@@ -169,11 +170,9 @@ function page(history, stats, status, wrong) {
 export async function show(main, _, failed) {
   const load = async () => {
     const [history, stats, status, wrong] = await Promise.all([json('/v1/admin/history'), json('/v1/admin/stats'), loadStatus(), troubles()]);
-    const focused = document.activeElement?.dataset.plot;
     isRedrawing = true;
-    main.replaceChildren(...page(history, stats, status, wrong));
+    redraw(main, page(history, stats, status, wrong));
     isRedrawing = false;
-    if (focused) main.querySelector(`[data-plot="${focused}"]`)?.focus({ preventScroll: true });
   };
   selections.clear();
   try {
@@ -185,8 +184,7 @@ export async function show(main, _, failed) {
     return () => {};
   }
   const timer = setInterval(() => {
-    // What somebody reads or selects stays.
-    if (!document.hidden && getSelection().isCollapsed) load().catch(failed);
+    if (!document.hidden) load().catch(failed);
   }, 5000);
   return () => clearInterval(timer);
 }

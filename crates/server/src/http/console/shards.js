@@ -4,6 +4,7 @@ import { json, post, Refused } from './api.js';
 import { messageOf } from './forms.js';
 import { button, count, make, note, question, restorePoint, size, span, table } from './page.js';
 import { bound, NamespaceView, owner, spanOf } from './ranges.js';
+import { redraw } from './redraw.js';
 
 /**
  * @typedef {import('./ranges.js').Bounds} Bounds
@@ -141,18 +142,6 @@ function jobTable(jobs, empty, change) {
   return [table(['Job', 'State', 'Namespace', 'Keys', 'Shards', 'Started by', '#Moved', 'Actions'], rows, empty, true), ...more];
 }
 
-/**
- * Replaces the children of a node if they differ, and keeps the focus on the button with the same ID.
- * @type {(node: HTMLElement, children: Node[]) => void}
- */
-function draw(node, children) {
-  const next = make('div', {}, children);
-  if (node.firstChild?.isEqualNode(next)) return;
-  const focused = node.contains(document.activeElement) ? document.activeElement?.id : '';
-  node.replaceChildren(next);
-  if (focused) document.getElementById(focused)?.focus({ preventScroll: true });
-}
-
 class ShardsPage {
   /** @param {Change} change */
   constructor(change) {
@@ -184,14 +173,14 @@ class ShardsPage {
     this.status = status;
     const unfinished = status.jobs.filter((job) => !isFinished(job));
     unfinished.sort((a, b) => Number(a.state === 'queued') - Number(b.state === 'queued'));
-    draw(this.parts.shards, shardTable(status.shards));
-    draw(this.parts.health, healthTable(status.shards));
-    draw(this.parts.balancer, balancerLine(status.balancer, this.change));
-    draw(this.parts.jobs, jobTable(unfinished, 'No range is moving.', this.change));
+    redraw(this.parts.shards, shardTable(status.shards));
+    redraw(this.parts.health, healthTable(status.shards));
+    redraw(this.parts.balancer, balancerLine(status.balancer, this.change));
+    redraw(this.parts.jobs, jobTable(unfinished, 'No range is moving.', this.change));
     const finished = status.jobs.filter(isFinished).reverse();
     const failed = finished.filter(({ state }) => state === 'failed');
-    draw(this.parts.failed, failed.length ? [make('h2', { class: 'bad' }, 'Failed moves'), ...jobTable(failed, '', this.change)] : []);
-    draw(this.parts.finished, jobTable(finished.filter((job) => !failed.includes(job)), 'None.', this.change));
+    redraw(this.parts.failed, failed.length ? [make('h2', { class: 'bad' }, 'Failed moves'), ...jobTable(failed, '', this.change)] : []);
+    redraw(this.parts.finished, jobTable(finished.filter((job) => !failed.includes(job)), 'None.', this.change));
     this.drawNamespaces();
   }
 
@@ -224,7 +213,7 @@ class ShardsPage {
     });
     const rest = matching.length - shown.length;
     const more = rest ? `And ${count(rest)} more. Type a part of a name to find them.` : 'No namespace matches.';
-    draw(this.parts.more, rest || !shown.length ? [make('p', { class: 'faint' }, more)] : []);
+    redraw(this.parts.more, rest || !shown.length ? [make('p', { class: 'faint' }, more)] : []);
   }
 }
 
@@ -244,7 +233,7 @@ export async function show(main, _, failed) {
   const refusal = make('div');
   const page = new ShardsPage(async (title, text, route, body) => {
     if (!await question(title, make('p', {}, text), [{ text: title, value: true, kind: 'main' }])) return;
-    await post(`/v1/shards/${route}`, body).then(() => draw(refusal, []), (error) => draw(refusal, [note(messageOf(error), 'bad')]));
+    await post(`/v1/shards/${route}`, body).then(() => redraw(refusal, []), (error) => redraw(refusal, [note(messageOf(error), 'bad')]));
     await load();
   });
 
@@ -263,10 +252,10 @@ export async function show(main, _, failed) {
       failed(reply.error);
     } else if (why) {
       if (reply.error.status === 403) clearTimeout(timer);
-      draw(main, [make('h1', {}, 'Shards'), note(why)]);
+      main.replaceChildren(make('h1', {}, 'Shards'), note(why));
     } else {
       if (reply.status) page.update(reply.status);
-      draw(trouble, reply.error ? [note(`${messageOf(reply.error)}${page.status ? ' The page shows the last known state.' : ''}`, 'bad')] : []);
+      redraw(trouble, reply.error ? [note(`${messageOf(reply.error)}${page.status ? ' The page shows the last known state.' : ''}`, 'bad')] : []);
       page.node.hidden = !page.status;
       if (!page.node.isConnected) main.replaceChildren(trouble, refusal, page.node);
     }
