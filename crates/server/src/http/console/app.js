@@ -112,7 +112,9 @@ async function look() {
     verdict.className = kind;
   };
   if (ready === 200 && verdict.classList.contains('bad')) forget();
-  if (ready !== 200 && ready !== 503) say('unreachable', 'bad');
+  const isUnreachable = ready !== 200 && ready !== 503;
+  if (isUnreachable) dispatchEvent(new Event('unreachable'));
+  if (isUnreachable) say('unreachable', 'bad');
   else if (ready === 503 && problems[0]?.kind !== 'bad') say('not ready: see Health', 'bad');
   else if (problems.length) say(problems[0].label, problems[0].kind);
   else if (cluster) say(`healthy: tolerates ${cluster.failures_tolerated} ${cluster.failures_tolerated === 1 ? 'failure' : 'failures'}`, 'good');

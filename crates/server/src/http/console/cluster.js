@@ -1,8 +1,11 @@
 // Who leads, who is behind, and what an operator may do about it.
 
 import { json, loadStatus, post } from './api.js';
+import { LivePage } from './live.js';
 import { button, count, make, note, question, span, STATE_CLASSES, table, time } from './page.js';
 import { redraw } from './redraw.js';
+
+const REFRESH_MS = 2000;
 
 // What can be done with a node, and what is asked before.
 const CHANGES = {
@@ -80,31 +83,36 @@ function page(cluster, health, events, again) {
   ].filter(Boolean);
 }
 
+function explain(error) {
+  if (error.status === 409) return ['This is a standalone server, not a cluster node.'];
+  return error.status === 403 ? [error.message] : null;
+}
+
 export async function show(main, _, failed) {
   let known = null;
-  const draw = (status) => redraw(main, page(known.cluster, status.cluster, known.events, (text) => load(text).catch(failed)));
-  const load = async (trouble) => {
-    const cluster = await json('/v1/cluster');
-    const { events } = await json('/v1/admin/history').catch(() => ({ events: [] }));
-    known = { cluster, events };
-    draw(await loadStatus());
-    if (trouble) main.prepend(note(trouble, 'bad'));
+  const again = async (trouble) => {
+    await live.refresh();
+    if (trouble) live.content.prepend(note(trouble, 'bad'));
   };
-  try {
-    await load();
-  } catch (error) {
-    if (error.status !== 409 && error.status !== 403) throw error;
-    main.replaceChildren(make('h1', {}, 'Cluster'), note(error.status === 409 ? 'This is a standalone server, not a cluster node.' : error.message));
-    return () => {};
-  }
-  const timer = setInterval(() => {
-    if (!document.hidden) load().catch(failed);
-  }, 2000);
+  const draw = (status) => redraw(live.content, page(known.cluster, status.cluster, known.events, again));
+  const load = async (signal) => {
+    const [cluster, { events }, status] = await Promise.all([
+      json('/v1/cluster', { signal }),
+      json('/v1/admin/history', { signal }).catch(() => ({ events: [] })),
+      loadStatus({ signal }),
+    ]);
+    return () => {
+      known = { cluster, events };
+      draw(status);
+    };
+  };
+  const live = new LivePage(main, { title: 'Cluster', intervalMs: REFRESH_MS, load, explain }, failed);
+  const stop = await live.start();
   // The table agrees with the banner, whoever has asked for the status.
-  const showStates = (event) => draw(event.detail);
+  const showStates = (event) => known && draw(event.detail);
   addEventListener('status', showStates);
   return () => {
-    clearInterval(timer);
+    stop();
     removeEventListener('status', showStates);
   };
 }

@@ -1,10 +1,12 @@
 // What is wrong, and the last hour.
 
 import { ask, json, loadStatus, prose } from './api.js';
-import { count, duration, make, note, problemsOf, restorePoint, size, span, STATE_CLASSES, table, time } from './page.js';
+import { LivePage } from './live.js';
+import { count, duration, make, problemsOf, restorePoint, size, span, STATE_CLASSES, table, time } from './page.js';
 import { redraw } from './redraw.js';
 
 const NS = 'http://www.w3.org/2000/svg';
+const REFRESH_MS = 5000;
 const [WIDTH, HEIGHT] = [600, 100];
 
 // The time of the sample that is selected in each chart, so that it survives a redraw.
@@ -75,12 +77,12 @@ function plot(title, samples, series, print) {
     svg, make('div', { class: 'axis' }, make('span', {}, time(from)), make('span', {}, 'now')));
 }
 
-async function troubles() {
+async function troubles(signal) {
   try {
-    await ask('/readyz?verbose');
+    await ask('/readyz?verbose', { signal });
     return [];
   } catch (error) {
-    const reply = await fetch('/readyz?verbose', { credentials: 'omit' }).catch(() => null);
+    const reply = await fetch('/readyz?verbose', { credentials: 'omit', signal }).catch(() => null);
     const text = reply ? await reply.text() : error.message;
     return text.split('\n').filter((line) => line.startsWith('[-]')).map((line) => prose(line.slice(3)));
   }
@@ -167,24 +169,21 @@ function page(history, stats, status, wrong) {
   ];
 }
 
-export async function show(main, _, failed) {
-  const load = async () => {
-    const [history, stats, status, wrong] = await Promise.all([json('/v1/admin/history'), json('/v1/admin/stats'), loadStatus(), troubles()]);
-    isRedrawing = true;
-    redraw(main, page(history, stats, status, wrong));
-    isRedrawing = false;
+async function explain(error) {
+  if (error.status !== 403) return null;
+  return [...await troubles(), 'Metrics and events require the admin permission.'];
+}
+
+export function show(main, _, failed) {
+  const load = async (signal) => {
+    const [history, stats, status, wrong] = await Promise.all([json('/v1/admin/history', { signal }), json('/v1/admin/stats', { signal }), loadStatus({ signal }), troubles(signal)]);
+    return () => {
+      isRedrawing = true;
+      redraw(live.content, page(history, stats, status, wrong));
+      isRedrawing = false;
+    };
   };
+  const live = new LivePage(main, { title: 'Health', intervalMs: REFRESH_MS, load, explain }, failed);
   selections.clear();
-  try {
-    await load();
-  } catch (error) {
-    if (error.status !== 403) throw error;
-    const wrong = await troubles();
-    main.replaceChildren(make('h1', {}, 'Health'), ...wrong.map((line) => note(line, 'bad')), note('Metrics and events require the admin permission.'));
-    return () => {};
-  }
-  const timer = setInterval(() => {
-    if (!document.hidden) load().catch(failed);
-  }, 5000);
-  return () => clearInterval(timer);
+  return live.start();
 }

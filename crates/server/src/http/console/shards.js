@@ -1,7 +1,8 @@
 // The page of a sharded store: its shards, the balancer, the move jobs, and which shard owns which keys.
 
-import { json, post, Refused } from './api.js';
+import { json, post } from './api.js';
 import { messageOf } from './forms.js';
+import { LivePage } from './live.js';
 import { button, count, make, note, question, restorePoint, size, span, table } from './page.js';
 import { bound, NamespaceView, owner, spanOf } from './ranges.js';
 import { redraw } from './redraw.js';
@@ -217,53 +218,29 @@ class ShardsPage {
   }
 }
 
-/** @type {(error: unknown) => string | null} Why the page has nothing to show, unless the error may pass. */
+/** @type {import('./live.js').Source['explain']} */
 function explain(error) {
-  if (!(error instanceof Refused)) return null;
-  if (error.status === 403) return `This page requires the permission admin: ${error.message}`;
-  return error.status === 409 ? `There are no shards to show: ${error.message}` : null;
+  if (error.status === 403) return [`This page requires the permission admin: ${error.message}`];
+  return error.status === 409 ? [`There are no shards to show: ${error.message}`] : null;
 }
 
 /** @type {(main: HTMLElement, path: string[], failed: (error: unknown) => void) => Promise<() => void>} */
-export async function show(main, _, failed) {
-  let [isShown, latestLoad, timer] = [true, 0, 0];
-  /** @type {HTMLElement} */
-  const trouble = make('div');
+export function show(main, _, failed) {
   /** @type {HTMLElement} */
   const refusal = make('div');
   const page = new ShardsPage(async (title, text, route, body) => {
     if (!await question(title, make('p', {}, text), [{ text: title, value: true, kind: 'main' }])) return;
     await post(`/v1/shards/${route}`, body).then(() => redraw(refusal, []), (error) => redraw(refusal, [note(messageOf(error), 'bad')]));
-    await load();
+    await live.refresh();
   });
-
-  // A reply takes seconds while a shard is down, so the next request waits for it.
-  async function load() {
-    const thisLoad = ++latestLoad;
-    clearTimeout(timer);
-    const isWanted = !document.hidden || !page.status;
-    const reply = isWanted && await json('/v1/shards').then((status) => ({ status, error: null }), (error) => ({ status: null, error }));
-    if (!isShown || !main.isConnected || thisLoad !== latestLoad) return;
-    timer = setTimeout(load, REFRESH_MS);
-    if (!reply) return;
-    const why = explain(reply.error);
-    if (reply.error?.status === 401) {
-      clearTimeout(timer);
-      failed(reply.error);
-    } else if (why) {
-      if (reply.error.status === 403) clearTimeout(timer);
-      main.replaceChildren(make('h1', {}, 'Shards'), note(why));
-    } else {
-      if (reply.status) page.update(reply.status);
-      redraw(trouble, reply.error ? [note(`${messageOf(reply.error)}${page.status ? ' The page shows the last known state.' : ''}`, 'bad')] : []);
-      page.node.hidden = !page.status;
-      if (!page.node.isConnected) main.replaceChildren(trouble, refusal, page.node);
-    }
-  }
-
-  await load();
-  return () => {
-    isShown = false;
-    clearTimeout(timer);
+  /** @type {import('./live.js').Source['load']} */
+  const load = async (signal) => {
+    const status = await json('/v1/shards', { signal });
+    return () => {
+      page.update(status);
+      if (!page.node.parentNode) live.content.append(refusal, page.node);
+    };
   };
+  const live = new LivePage(main, { title: 'Shards', intervalMs: REFRESH_MS, load, explain }, failed);
+  return live.start();
 }
