@@ -54,11 +54,11 @@ export function failed(error) {
   }
   forget();
   const failure = note(error.message, 'bad');
-  failure.dataset.failed = '';
+  failure.dataset.failed = error.status === 0 ? 'unreachable' : 'refused';
   main.prepend(failure);
 }
 
-const forget = () => main.querySelectorAll('[data-failed]').forEach((failure) => failure.remove());
+const forget = (selector = '[data-failed]') => main.querySelectorAll(selector).forEach((failure) => failure.remove());
 
 async function show() {
   leave();
@@ -111,7 +111,7 @@ async function look() {
     verdict.textContent = `● ${text}`;
     verdict.className = kind;
   };
-  if (ready === 200 && verdict.classList.contains('bad')) forget();
+  if (ready === 200 && verdict.classList.contains('bad')) forget('[data-failed=unreachable]');
   const isUnreachable = ready !== 200 && ready !== 503;
   if (isUnreachable) dispatchEvent(new Event('unreachable'));
   if (isUnreachable) say('unreachable', 'bad');

@@ -22,27 +22,21 @@ function changesOf(member, state, isStandby) {
   return member.role === 'leader' ? ['demote'] : ['transfer', 'demote', 'remove'];
 }
 
-async function change(name, { node, http, peer }, again) {
+async function change(name, { node, http, peer }, attempt) {
   const { text, ask, kind, typed } = CHANGES[name];
   const number = make('input', { 'aria-label': 'Node ID', inputmode: 'numeric', size: '6' });
   const content = [make('p', {}, ask(`${node} (${http || peer})`)), typed && make('label', {}, 'Type the node ID to confirm', number)].filter(Boolean);
   const answer = await question(text, content, [{ text, value: true, kind: kind || 'main' }]);
   if (!answer) return;
-  if (typed && number.value.trim() !== String(node)) {
-    again(`Node ${node} was not removed: the ID did not match.`);
-    return;
-  }
-  try {
+  await attempt(async () => {
+    if (typed && number.value.trim() !== String(node)) throw new Error(`Node ${node} was not removed: the ID did not match.`);
     await post(`/v1/cluster/${name}`, { node });
-    again();
-  } catch (error) {
-    again(error.message);
-  }
+  });
 }
 
 const stateOf = ({ state, reason }) => make('span', { class: STATE_CLASSES[state] }, `● ${state}`, reason && make('small', {}, reason));
 
-function page(cluster, health, events, again) {
+function page(cluster, health, events, attempt) {
   const hasLeader = cluster.leader !== null && ['healthy', 'degraded'].includes(health.state);
   const rows = cluster.members.map((member) => {
     const isHere = member.node === cluster.node;
@@ -58,7 +52,7 @@ function page(cluster, health, events, again) {
       version || (state === 'live' ? 'older release' : '–'),
       make('span', { class: lag > 1000 ? 'warn' : null }, lag == null ? '–' : count(lag)),
       heard,
-      make('span', { class: 'bar' }, changesOf(member, state, standby).map((name) => button(CHANGES[name].text, () => change(name, member, again), { id: `${name}-${member.node}`, class: CHANGES[name].kind }))),
+      make('span', { class: 'bar' }, changesOf(member, state, standby).map((name) => button(CHANGES[name].text, () => change(name, member, attempt), { id: `${name}-${member.node}`, class: CHANGES[name].kind }))),
     ];
   });
   const knows = cluster.members.map((member) => member.knows_level || 0);
@@ -66,9 +60,9 @@ function page(cluster, health, events, again) {
   const raise = async () => {
     const answer = await question('Upgrade the format version?', make('p', {}, 'Builds that do not support the new version can no longer run in this cluster. To roll back, you must restore an earlier checkpoint or backup.'),
       [{ text: 'Upgrade', value: true, kind: 'danger' }]);
-    if (answer) await post('/v1/cluster/upgrade', {}).then(() => again(), (error) => again(error.message));
+    if (answer) await attempt(() => post('/v1/cluster/upgrade', {}));
   };
-  const compare = () => post('/v1/cluster/check', {}).then(() => again(), (error) => again(error.message));
+  const compare = () => attempt(() => post('/v1/cluster/check', {}));
   return [
     make('h1', {}, 'Cluster'),
     health.state === 'healthy' && make('p', { class: 'good' }, `● ${health.summary}`),
@@ -90,11 +84,8 @@ function explain(error) {
 
 export async function show(main, _, failed) {
   let known = null;
-  const again = async (trouble) => {
-    await live.refresh();
-    if (trouble) live.content.prepend(note(trouble, 'bad'));
-  };
-  const draw = (status) => redraw(live.content, page(known.cluster, status.cluster, known.events, again));
+  const attempt = (action) => live.attempt(action);
+  const draw = (status) => redraw(live.content, page(known.cluster, status.cluster, known.events, attempt));
   const load = async (signal) => {
     const [cluster, { events }, status] = await Promise.all([
       json('/v1/cluster', { signal }),

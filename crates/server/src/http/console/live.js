@@ -22,6 +22,8 @@ export class LivePage {
   content = make('div');
   /** @type {HTMLElement} */
   trouble = make('div');
+  /** @type {HTMLElement} */
+  refusal = make('div');
   latestLoad = 0;
   timer = 0;
   hasState = false;
@@ -40,7 +42,7 @@ export class LivePage {
   /** Shows the page. Resolves to a function that stops refreshing it. */
   async start() {
     await this.refresh();
-    this.main.replaceChildren(this.trouble, this.content);
+    this.main.replaceChildren(this.trouble, this.refusal, this.content);
     // The header notices a server that hangs long before a load times out.
     const markUnreachable = () => this.markStale('Cannot reach the server.');
     addEventListener('unreachable', markUnreachable);
@@ -49,6 +51,21 @@ export class LivePage {
       clearTimeout(this.timer);
       removeEventListener('unreachable', markUnreachable);
     };
+  }
+
+  /**
+   * Runs a change that the user has asked for. Its error stays on the page until the next change.
+   * @param {() => Promise<unknown>} change
+   */
+  async attempt(change) {
+    this.refusal.replaceChildren();
+    try {
+      await change();
+    } catch (error) {
+      this.refusal.replaceChildren(note(messageOf(error), 'bad'));
+      this.refusal.scrollIntoView({ block: 'nearest' });
+    }
+    await this.refresh();
   }
 
   async refresh() {

@@ -1,9 +1,8 @@
 // The page of a sharded store: its shards, the balancer, the move jobs, and which shard owns which keys.
 
 import { json, post } from './api.js';
-import { messageOf } from './forms.js';
 import { LivePage } from './live.js';
-import { button, count, make, note, question, restorePoint, size, span, table } from './page.js';
+import { button, count, make, question, restorePoint, size, span, table } from './page.js';
 import { bound, NamespaceView, owner, spanOf } from './ranges.js';
 import { redraw } from './redraw.js';
 
@@ -226,19 +225,16 @@ function explain(error) {
 
 /** @type {(main: HTMLElement, path: string[], failed: (error: unknown) => void) => Promise<() => void>} */
 export function show(main, _, failed) {
-  /** @type {HTMLElement} */
-  const refusal = make('div');
   const page = new ShardsPage(async (title, text, route, body) => {
     if (!await question(title, make('p', {}, text), [{ text: title, value: true, kind: 'main' }])) return;
-    await post(`/v1/shards/${route}`, body).then(() => redraw(refusal, []), (error) => redraw(refusal, [note(messageOf(error), 'bad')]));
-    await live.refresh();
+    await live.attempt(() => post(`/v1/shards/${route}`, body));
   });
   /** @type {import('./live.js').Source['load']} */
   const load = async (signal) => {
     const status = await json('/v1/shards', { signal });
     return () => {
       page.update(status);
-      if (!page.node.parentNode) live.content.append(refusal, page.node);
+      if (!page.node.parentNode) live.content.append(page.node);
     };
   };
   const live = new LivePage(main, { title: 'Shards', intervalMs: REFRESH_MS, load, explain }, failed);
