@@ -88,14 +88,17 @@ export async function loadStatus(options) {
   return status;
 }
 
-export const post = (path, body) =>
-  ask(path, { method: 'POST', body: JSON.stringify(body), headers: { 'Content-Type': 'application/json' } });
+export const post = (path, body, send = ask) =>
+  send(path, { method: 'POST', body: JSON.stringify(body), headers: { 'Content-Type': 'application/json' } });
 
 const word = (given) => (given instanceof Uint8Array ? { b64: base64(given) } : String(given));
 
 // One command of Redis on a namespace. Arguments are texts or bytes.
-export async function command(ns, ...words) {
-  const reply = await post(`${place(ns)}/command`, words.map(word));
+export const command = (ns, ...words) => sendCommand(ask, ns, ...words);
+
+// The same, through a function like `ask`.
+export async function sendCommand(send, ns, ...words) {
+  const reply = await post(`${place(ns)}/command`, words.map(word), send);
   return (await reply.json()).reply;
 }
 

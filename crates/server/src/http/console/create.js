@@ -1,6 +1,6 @@
 // The dialog that creates a key of any type. It never replaces a key that exists.
 
-import { ask, keyPath, Refused } from './api.js';
+import { keyPath, Refused } from './api.js';
 import { EMPTY } from './bytes.js';
 import { ttlInput } from './expiry.js';
 import { bytesInput, formDialog, labelled } from './forms.js';
@@ -33,14 +33,14 @@ export async function createKey(ns, prefix, may) {
     if (TYPES.has(kind.value)) element = elementInputs(kind.value);
     content.replaceChildren(TYPES.has(kind.value) ? element.node : value.node);
   };
-  const isCreated = await formDialog('New key', [name.node, labelled('Type', kind), content, ttl.node], 'Create', async () => {
+  const isCreated = await formDialog('New key', [name.node, labelled('Type', kind), content, ttl.node], 'Create', async (send) => {
     const [key, ms, type] = [name.read(), ttl.read(), TYPES.get(kind.value)];
     if (type) {
-      if (await callOn(ns, key)('EVAL', CREATE, ms ?? '', ...type.add(element.read())) === 'exists') throw new Error(EXISTS);
+      if (await callOn(ns, key, send)('EVAL', CREATE, ms ?? '', ...type.add(element.read())) === 'exists') throw new Error(EXISTS);
       return;
     }
     const request = { method: 'PUT', body: value.read(), headers: { 'If-None-Match': '*' } };
-    await ask(`${keyPath(ns, key)}${kind.value === 'json' ? '&type=json' : ''}` + (ms ? `&ttl=${ms}ms` : ''), request).catch((error) => {
+    await send(`${keyPath(ns, key)}${kind.value === 'json' ? '&type=json' : ''}` + (ms ? `&ttl=${ms}ms` : ''), request).catch((error) => {
       throw error instanceof Refused && error.status === 412 ? new Error(EXISTS) : error;
     });
   });

@@ -1,6 +1,6 @@
 // Namespaces, keys in order, one value: as it is, to change, to delete.
 
-import { ask, command, fromBase64, json, keyPath, lines, lookUp, place, Refused } from './api.js';
+import { ask, fromBase64, json, keyPath, lines, lookUp, place, Refused, sendCommand } from './api.js';
 import { EMPTY, encode, percentEncode, preview, textOf } from './bytes.js';
 import { createKey } from './create.js';
 import { Elements } from './elements.js';
@@ -11,6 +11,7 @@ import { groupsView } from './groups.js';
 import { KeyList } from './keylist.js';
 import { formatLink, parseLink } from './link.js';
 import { button, count, make, note, question, size, until } from './page.js';
+import { Retries } from './retry.js';
 import { describe } from './scan.js';
 import { previewKey, readableKey } from './tuples.js';
 import { DOCUMENT, TYPES } from './types.js';
@@ -202,7 +203,7 @@ class Pane {
     const area = make('textarea', { 'aria-label': 'Value', spellcheck: 'false', value: (found.isDocument && jsonOf(text)) || text });
     const expiry = make('input', { value: 'unchanged', size: '10', list: 'expiries' });
     const expiryBar = make('div', { class: 'bar' }, make('label', {}, 'Expires in', expiry), make('span', { class: 'faint' }, '30s, 5m, 2h, 7d, never'));
-    const save = () => this.save(key, found, encode(area.value.replaceAll('\n', ends)), expiry.value);
+    const save = (send) => this.save(send, key, found, encode(area.value.replaceAll('\n', ends)), expiry.value);
     // `save` shows its own result.
     const close = (isDone) => isDone || this.value(found);
     this.fill(...this.head(['Saving fails if another client has changed the key since you opened it.']), editor([area, expiryBar], 'Save', save, close));
@@ -210,15 +211,15 @@ class Pane {
   }
 
   // Another key may be chosen before this one is written.
-  async save(key, found, bytes, expiry) {
+  async save(send, key, found, bytes, expiry) {
     const path = keyPath(this.ns, key) + expiryOf(expiry, found.expires) + (found.isDocument ? '&type=json' : '');
     const condition = found.version ? { 'If-Match': found.version } : { 'If-None-Match': '*' };
     try {
-      await ask(path, { method: 'PUT', body: bytes, headers: condition });
+      await send(path, { method: 'PUT', body: bytes, headers: condition });
       this.list.refresh([key]);
       if (this.key === key) await this.open(key);
     } catch (error) {
-      if (error.status === 412) await this.conflict(key, found, bytes, expiry).catch((other) => this.say(key, other.message));
+      if (error.status === 412) await this.conflict(send, key, found, bytes, expiry).catch((other) => this.say(key, other.message));
       else this.say(key, error.message);
     }
   }
@@ -228,7 +229,7 @@ class Pane {
     this.root.prepend(note(this.key === key ? text : `${readableKey(key)}: ${text}`, 'bad'));
   }
 
-  async conflict(key, found, bytes, expiry) {
+  async conflict(send, key, found, bytes, expiry) {
     const now = await lookUp(this.ns, key);
     const what = now ? 'The key has been modified since you opened it.' : 'The key has been deleted since you opened it.';
     const answers = [{ text: 'Overwrite', value: 'mine', kind: 'danger' }, now && { text: 'Show current value', value: 'theirs', kind: 'main' }].filter(Boolean);
@@ -239,7 +240,7 @@ class Pane {
     if (answer !== 'mine') return;
     // The expiry belongs to the version. The old one may have passed, and would then delete the key.
     const expires = now?.expires_at_ms ? (now.expires_at_ms / 1000).toFixed(3) : null;
-    await this.save(key, { ...found, version: now && `"${now.version}"`, expires }, bytes, expiry);
+    await this.save(send, key, { ...found, version: now && `"${now.version}"`, expires }, bytes, expiry);
   }
 
   async remove(version) {
@@ -299,10 +300,11 @@ class Pane {
   prompt(kind) {
     const line = make('input', { value: `${EXAMPLES[kind]}`, spellcheck: 'false', 'aria-label': 'Command' });
     const out = make('pre', { hidden: true });
+    const retries = new Retries();
     return make('form', { onsubmit: async (event) => {
       event.preventDefault();
       try {
-        const reply = await command(this.ns, ...wordsOf(line.value).map((word) => (word === 'KEY' ? this.key : word)));
+        const reply = await sendCommand(retries.send, this.ns, ...wordsOf(line.value).map((word) => (word === 'KEY' ? this.key : word)));
         this.list.refresh([this.key]);
         await this.collection().catch((error) => this.wrong(error));
         this.root.append(make('pre', {}, JSON.stringify(reply, null, 1)));

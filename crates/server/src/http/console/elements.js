@@ -7,7 +7,10 @@ import { button, make, table } from './page.js';
 import { Pager } from './pager.js';
 import { callOn, TYPES } from './types.js';
 
-/** @typedef {import('./types.js').Item} Item */
+/**
+ * @typedef {import('./types.js').Item} Item
+ * @typedef {import('./retry.js').Send} Send
+ */
 
 const EXISTS = 'An element with this name already exists. Nothing was changed.';
 
@@ -35,13 +38,14 @@ export class Elements {
   constructor(ns, key, kind, canWrite, changed) {
     this.kind = kind;
     this.type = /** @type {import('./types.js').Type} */ (TYPES.get(kind));
-    this.call = callOn(ns, key);
+    this.ns = ns;
+    this.key = key;
     this.changed = changed;
     this.canEdit = canWrite(...this.type.edit.needs);
     this.canRemove = canWrite(...this.type.remove.needs);
     this.filter = '';
     this.pager = new Pager(
-      (position, effort) => this.type.read(this.call, this.filter, position, effort),
+      (position, effort) => this.type.read(callOn(ns, key), this.filter, position, effort),
       (items) => this.render(items));
     const [label, placeholder] = this.type.filter;
     /** @type {HTMLInputElement} */
@@ -76,9 +80,12 @@ export class Elements {
     return table(hasActions ? [...this.type.heads, '#Actions'] : this.type.heads, rows, this.filter ? 'No elements match.' : 'No elements.');
   }
 
-  /** @param {import('./types.js').Words} words */
-  async change(words) {
-    const reply = await this.call(...words);
+  /**
+   * @param {Send} send
+   * @param {import('./types.js').Words} words
+   */
+  async change(send, words) {
+    const reply = await callOn(this.ns, this.key, send)(...words);
     if (reply === 'exists') throw new Error(EXISTS);
     if (Array.isArray(reply)) throw new Conflict(reply.length ? bytesOf(reply[0]) : null);
   }
@@ -97,8 +104,9 @@ export class Elements {
 
   add() {
     const inputs = elementInputs(this.kind);
-    const editor = form([inputs.node], 'Save', async () => {
-      if (await this.call(...this.type.add(inputs.read())) === 0) throw new Error(EXISTS);
+    const editor = form([inputs.node], 'Save', async (send) => {
+      const call = callOn(this.ns, this.key, send);
+      if (await call(...this.type.add(inputs.read())) === 0) throw new Error(EXISTS);
     }, (isDone) => {
       editor.remove();
       this.addButton.focus();
@@ -118,7 +126,8 @@ export class Elements {
     const inputs = elementInputs(this.kind, item);
     const { valueColumn } = this.type;
     let [expected, isStale] = [item, false];
-    const editor = form([inputs.node], 'Save', () => this.change(this.type.edit.words(expected, inputs.read())).catch((error) => {
+    const save = (/** @type {Send} */ send) => this.change(send, this.type.edit.words(expected, inputs.read()));
+    const editor = form([inputs.node], 'Save', (send) => save(send).catch((error) => {
       isStale ||= error instanceof Conflict;
       // In a list, the index may belong to another element by now, so overwriting is not offered.
       if (error instanceof Conflict && error.current && valueColumn !== undefined) {
@@ -146,10 +155,12 @@ export class Elements {
   async remove(item, at) {
     const shown = this.type.heads.map((head, column) => make('p', {}, make('span', { class: 'faint' }, `${head.replace('#', '')} `),
       this.kind === 'stream' && column ? fieldsOf(item) : text(item[column])));
+    // A repeat must be the same request, and the words for a list have a random part.
+    const words = this.type.remove.words(item, item);
     let wasSent = false;
-    await formDialog('Remove this element?', shown, 'Remove', () => {
+    await formDialog('Remove this element?', shown, 'Remove', (send) => {
       wasSent = true;
-      return this.change(this.type.remove.words(item, item));
+      return this.change(send, words);
     }, 'danger');
     if (wasSent) this.reload(at);
   }

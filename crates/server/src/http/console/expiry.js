@@ -1,6 +1,6 @@
 // Shows, parses and changes the TTL of a key.
 
-import { command } from './api.js';
+import { sendCommand } from './api.js';
 import { formDialog, labelled } from './forms.js';
 import { isHeld, make } from './page.js';
 import { previewKey } from './tuples.js';
@@ -44,9 +44,9 @@ export function ttlInput(value) {
  */
 export function changeTtl(ns, key) {
   const ttl = ttlInput('');
-  return formDialog('Change TTL', [make('p', { class: 'key' }, previewKey(key)), ttl.node], 'Save', async () => {
+  return formDialog('Change TTL', [make('p', { class: 'key' }, previewKey(key)), ttl.node], 'Save', async (send) => {
     const ms = ttl.read();
-    if (ms === null) await command(ns, 'PERSIST', key);
-    else if (!(await command(ns, 'PEXPIRE', key, ms))) throw new Error('The key no longer exists.');
+    if (ms === null) await sendCommand(send, ns, 'PERSIST', key);
+    else if (!(await sendCommand(send, ns, 'PEXPIRE', key, ms))) throw new Error('The key no longer exists.');
   });
 }

@@ -2,11 +2,14 @@
 
 import { EMPTY, encode, fromEscaped, plainText, toEscaped } from './bytes.js';
 import { button, make, note } from './page.js';
+import { Retries } from './retry.js';
 
 /**
  * @template T
  * @typedef {{ node: HTMLElement, read: () => T }} Input
  */
+
+/** @typedef {(send: import('./retry.js').Send) => Promise<unknown>} Submit Writes data through `send`. */
 
 /** @type {(error: unknown) => string} */
 export const messageOf = (error) => (error instanceof Error ? error.message : String(error));
@@ -44,20 +47,21 @@ export function bytesInput(label, bytes = EMPTY, rows = 1) {
  * Ctrl+Enter and Cmd+Enter submit it from any control.
  * @param {(Node | false | null)[]} content
  * @param {string} action The text of the submit button.
- * @param {() => Promise<unknown>} submit
+ * @param {Submit} submit
  * @param {(isDone: boolean) => void} close
  * @param {string} kind The class of the submit button.
  * @returns {HTMLFormElement}
  */
 export function form(content, action, submit, close, kind = 'main') {
   const problem = make('div');
+  const retries = new Retries();
   let isBusy = false;
   const onsubmit = async (/** @type {Event} */ event) => {
     event.preventDefault();
     if (isBusy) return;
     isBusy = true;
     try {
-      await submit();
+      await submit(retries.send);
       close(true);
     } catch (error) {
       problem.replaceChildren(note(messageOf(error), 'bad'));
@@ -84,7 +88,7 @@ export function form(content, action, submit, close, kind = 'main') {
  * @param {string} title
  * @param {(Node | false | null)[]} content
  * @param {string} action
- * @param {() => Promise<unknown>} submit
+ * @param {Submit} submit
  * @param {string} [kind]
  * @returns {Promise<boolean>}
  */

@@ -3,7 +3,7 @@
 // A change compares the element with what the user saw, and writes, in one script. So it never overwrites a concurrent
 // change of that element, and changes of other elements do not make it fail.
 
-import { command } from './api.js';
+import { ask, sendCommand } from './api.js';
 import { bytesOf, encode, readable } from './bytes.js';
 import { Glob } from './glob.js';
 import { PAGE_ITEMS } from './pager.js';
@@ -41,9 +41,11 @@ const script = (source, words) => ({
   words: (old, item) => ['EVAL', source, ...words(old, item)],
 });
 
-/** @type {(ns: string, key: Uint8Array) => Call} */
-export const callOn = (ns, key) => (name, ...args) =>
-  (name === 'EVAL' ? command(ns, name, args[0], 1, key, ...args.slice(1)) : command(ns, name, key, ...args));
+/** @type {(ns: string, key: Uint8Array, send?: import('./retry.js').Send) => Call} */
+export const callOn = (ns, key, send = ask) => (name, ...args) => {
+  const words = name === 'EVAL' ? [args[0], 1, key, ...args.slice(1)] : [key, ...args];
+  return sendCommand(send, ns, name, ...words);
+};
 
 /** @type {(name: string, width: number) => Type['read']} */
 const scan = (name, width) => async (call, filter, position, effort) => {
