@@ -74,7 +74,7 @@ await run(async () => {
   const names = () => page.locator('.list button.row .name').allTextContents();
   const keyRow = (text) => page.locator('.list button.row').filter({ has: page.getByText(text, { exact: true }) });
   const element = (text) => pane.locator('tbody tr').filter({ has: page.getByText(text, { exact: true }) });
-  const column = (at) => pane.locator(`tbody td:nth-child(${at})`).allTextContents();
+  const column = (at) => pane.locator(`tbody td:nth-child(${at}):visible`).allTextContents();
   const cells = (row) => row.locator('span').allTextContents();
   const focused = () => page.evaluate(() => document.activeElement.firstChild?.textContent);
   const focusedLabel = () => page.evaluate(() => document.activeElement.ariaLabel);

@@ -83,7 +83,7 @@ await run(async () => {
     await page.getByRole('button', { name: 'Save' }).click();
     await page.getByText('Write conflict').waitFor();
     await page.screenshot({ path: 'a-question.png' });
-    await page.getByRole('button', { name: 'Show current value' }).click();
+    await page.getByRole('button', { name: 'Discard mine and show current value' }).click();
     await until('the other value', async () => (await text()).includes('theirs'));
     const now = await (await fetch(`${alone.url}/v1/keys/order:07771`, { headers })).text();
     expect(now === 'theirs', `the value is ${now}`);

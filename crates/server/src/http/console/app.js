@@ -1,6 +1,7 @@
 // Which page is shown, who is signed in, and whether all is well.
 
 import { ask, isSignedIn, loadStatus, Refused, signIn, signOut, user } from './api.js';
+import { hasDrafts, mayDiscard } from './drafts.js';
 import { button, make, note, problemsOf } from './page.js';
 import * as data from './data.js';
 import * as range from './browse.js';
@@ -18,6 +19,7 @@ let leave = () => {};
 
 function showUser() {
   const out = button('Sign out', () => {
+    if (!mayDiscard()) return;
     signOut();
     show();
   });
@@ -137,7 +139,15 @@ function showBanner(problems) {
 
 addEventListener('status', (event) => showBanner(problemsOf(event.detail)));
 addEventListener('status', (event) => showClone(event.detail.is_clone));
-addEventListener('hashchange', (event) => (event.isTrusted && data.followLink()) || show());
+addEventListener('hashchange', (event) => {
+  // A page that sends this event itself has already asked about drafts.
+  if (!event.isTrusted) show();
+  else if (!mayDiscard()) history.pushState(null, '', event.oldURL);
+  else if (!data.followLink()) show();
+});
+addEventListener('beforeunload', (event) => {
+  if (hasDrafts()) event.preventDefault();
+});
 // The fragment holds the page and the key, so this link must not replace it.
 document.querySelector('.skip').addEventListener('click', (event) => {
   event.preventDefault();

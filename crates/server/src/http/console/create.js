@@ -26,16 +26,15 @@ export async function createKey(ns, prefix, may) {
   const kind = make('select', {}, make('option', {}, 'string'), may.canRun('FIRN.SETJSON') && make('option', { value: 'json' }, 'JSON'),
     offered.map(([value, { title }]) => make('option', { value }, title)));
   const [name, value, ttl] = [bytesInput('Key', prefix), bytesInput('Value', EMPTY, 5), ttlInput('never')];
-  let element = elementInputs('set');
+  // Each type keeps what was typed for it.
+  const elements = new Map([...TYPES.keys()].map((type) => [type, elementInputs(type)]));
   /** @type {HTMLElement} */
   const content = make('div', {}, value.node);
-  kind.onchange = () => {
-    if (TYPES.has(kind.value)) element = elementInputs(kind.value);
-    content.replaceChildren(TYPES.has(kind.value) ? element.node : value.node);
-  };
+  kind.onchange = () => content.replaceChildren((elements.get(kind.value) ?? value).node);
   const isCreated = await formDialog('New key', [name.node, labelled('Type', kind), content, ttl.node], 'Create', async (send) => {
     const [key, ms, type] = [name.read(), ttl.read(), TYPES.get(kind.value)];
-    if (type) {
+    const element = elements.get(kind.value);
+    if (type && element) {
       if (await callOn(ns, key, send)('EVAL', CREATE, ms ?? '', ...type.add(element.read())) === 'exists') throw new Error(EXISTS);
       return;
     }

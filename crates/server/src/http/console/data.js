@@ -3,6 +3,7 @@
 import { ask, fromBase64, json, keyPath, lines, lookUp, place, Refused, sendCommand } from './api.js';
 import { EMPTY, encode, percentEncode, preview, textOf } from './bytes.js';
 import { createKey } from './create.js';
+import { hasDrafts, markSaved, mayDiscard } from './drafts.js';
 import { Elements } from './elements.js';
 import { changeTtl } from './expiry.js';
 import { form as editor } from './forms.js';
@@ -147,9 +148,12 @@ class Pane {
 
   wrong(error) {
     if (error.status === 401) this.failed(error);
+    else if (hasDrafts(this.root)) this.say(this.key, error.status === 404 ? 'The key no longer exists.' : error.message);
     else if (error.status === 404) {
+      // The command that has emptied a collection may have replied with its last element.
+      const reply = this.root.querySelector('.reply');
       this.list.remove(this.key);
-      this.fill(this.title(), note('The key no longer exists.'));
+      this.fill(this.title(), note('The key no longer exists.'), reply);
     }
     else this.fill(note(error.message, 'bad'));
   }
@@ -162,8 +166,8 @@ class Pane {
     return [this.title(), make('p', { class: 'faint' }, facts.filter(Boolean).join(' · '))];
   }
 
-  // What can be done with a key of any type.
-  actions(remove) {
+  // What can be done with a key of any type. `update` shows a new TTL.
+  actions(remove, update) {
     const { ns, key, may } = this;
     const link = make('a', { class: 'button', href: formatLink({ ns, key }), onclick: (event) => {
       // Without HTTPS there is no clipboard, and the link leads to the address to copy.
@@ -174,7 +178,7 @@ class Pane {
     const ttl = async () => {
       if (!(await changeTtl(ns, key))) return;
       this.list.refresh([key]);
-      if (this.key === key) await this.open(key);
+      if (this.key === key) await update();
     };
     const canWrite = may.canWrite(ns, key);
     return [canWrite && may.canRun('PEXPIRE', 'PERSIST') && button('Change TTL', ttl), link, canWrite && button('Delete', remove, { class: 'danger' })];
@@ -194,7 +198,7 @@ class Pane {
     const facts = [found.isDocument && 'JSON document', size(found.length), `version ${version.replaceAll('"', '')}`, expires ? `expires ${until(expires * 1000)}` : 'does not expire',
       !found.isWhole && `showing the first ${size(bytes.length)}`];
     this.fill(...this.head(facts),
-      make('div', { class: 'bar' }, make('label', {}, 'View as', choose), edit, this.actions(() => this.remove(version))),
+      make('div', { class: 'bar' }, make('label', {}, 'View as', choose), edit, this.actions(() => this.remove(version), () => this.open(this.key))),
       view);
   }
 
@@ -232,7 +236,7 @@ class Pane {
   async conflict(send, key, found, bytes, expiry) {
     const now = await lookUp(this.ns, key);
     const what = now ? 'The key has been modified since you opened it.' : 'The key has been deleted since you opened it.';
-    const answers = [{ text: 'Overwrite', value: 'mine', kind: 'danger' }, now && { text: 'Show current value', value: 'theirs', kind: 'main' }].filter(Boolean);
+    const answers = [{ text: 'Overwrite', value: 'mine', kind: 'danger' }, now && { text: 'Discard mine and show current value', value: 'theirs', kind: 'main' }].filter(Boolean);
     const losesExpiry = !now && found.expires && expiry.trim() === 'unchanged';
     const effect = losesExpiry ? ' Overwriting creates it without an expiry. To set one, cancel and fill in "Expires in".' : '';
     const answer = await question('Write conflict', [make('p', { class: 'key' }, readableKey(key)), make('p', {}, `${what} Your change was not saved.${effect}`)], answers);
@@ -257,7 +261,10 @@ class Pane {
       }
     }
     this.list.remove(key);
-    if (this.key === key) this.leave();
+    if (this.key !== key) return;
+    // The user has agreed to lose the key, and with it the drafts of its elements.
+    this.close();
+    this.leave();
   }
 
   // ---- hashes, lists and the rest ----
@@ -281,39 +288,57 @@ class Pane {
     const hasScripts = isWritable && await may.canRunScripts(ns);
     if (this.key !== key) return;
     const canWrite = (...names) => isWritable && may.canRun(...names) && (hasScripts || !names.includes('EVAL'));
+    // Updates the summary, and leaves the forms below it as they are unless the key has become something else.
+    const update = async () => {
+      try {
+        const isSameKind = await summarize() === kind;
+        if (!isSameKind && this.key === key && mayDiscard(this.root)) await this.open(key);
+      } catch (error) {
+        if (this.key === key) this.wrong(error);
+      }
+    };
     const elements = new Elements(ns, key, kind, canWrite, () => {
       this.list.refresh([key]);
-      summarize().catch((error) => this.key === key && this.wrong(error));
+      update();
     });
-    const body = make('div', {}, elements.node);
-    const tabs = [['Entries', () => elements.node], ['Consumer groups', () => groupsView(ns, key)]].map(([text, view], at) => button(text, () => {
+    const groups = make('div');
+    const showTab = (at) => {
       tabs.forEach((tab, other) => tab.setAttribute('aria-pressed', other === at));
-      body.replaceChildren(view());
-    }, { 'aria-pressed': String(at === 0) }));
-    this.fill(this.title(), summary, make('div', { class: 'bar' }, this.actions(() => this.remove(version))),
+      elements.node.hidden = at > 0;
+      groups.replaceChildren(at > 0 ? groupsView(ns, key) : '');
+    };
+    const tabs = ['Entries', 'Consumer groups'].map((text, at) => button(text, () => showTab(at), { 'aria-pressed': String(at === 0) }));
+    const afterCommand = () => {
+      if (elements.node.hidden) showTab(1);
+      return elements.reload(0);
+    };
+    this.fill(this.title(), summary, make('div', { class: 'bar' }, this.actions(() => this.remove(version), update)),
       isWritable && !hasScripts && note('Editing in place needs scripts, which are turned off for you or for this server. Use a command below instead.'),
-      kind === 'stream' && make('div', { class: 'tabs' }, tabs), body, isWritable && this.prompt(kind));
+      kind === 'stream' && make('div', { class: 'tabs' }, tabs), elements.node, groups, isWritable && this.prompt(kind, afterCommand));
     await elements.pager.reload();
   }
 
   // For what the table cannot do, such as trimming or acknowledging.
-  prompt(kind) {
+  prompt(kind, afterCommand) {
+    const { key } = this;
     const line = make('input', { value: `${EXAMPLES[kind]}`, spellcheck: 'false', 'aria-label': 'Command' });
-    const out = make('pre', { hidden: true });
+    const out = make('pre', { class: 'reply', hidden: true });
     const retries = new Retries();
-    return make('form', { onsubmit: async (event) => {
+    const form = make('form', { onsubmit: async (event) => {
       event.preventDefault();
       try {
-        const reply = await sendCommand(retries.send, this.ns, ...wordsOf(line.value).map((word) => (word === 'KEY' ? this.key : word)));
-        this.list.refresh([this.key]);
-        await this.collection().catch((error) => this.wrong(error));
-        this.root.append(make('pre', {}, JSON.stringify(reply, null, 1)));
+        const reply = await sendCommand(retries.send, this.ns, ...wordsOf(line.value).map((word) => (word === 'KEY' ? key : word)));
+        markSaved(form);
+        out.textContent = JSON.stringify(reply, null, 1);
+        afterCommand();
       } catch (error) {
-        out.hidden = false;
         out.textContent = error.message;
       }
+      out.hidden = false;
     } }, make('h2', {}, 'Run a command'), make('div', { class: 'bar' }, make('span', { class: 'wide' }, line), make('button', {}, 'Run')),
     make('p', { class: 'faint' }, 'KEY is replaced with the selected key.'), out);
+    markSaved(form);
+    return form;
   }
 }
 
@@ -361,6 +386,11 @@ export async function show(main, _, failed, permissions) {
   const glob = new Glob(link.search);
   const readablePrefixes = may.prefixes('read', ns, glob.prefix);
   const reload = (changes) => {
+    if (!mayDiscard()) {
+      // The selects go back to what the list shows.
+      for (const option of form.querySelectorAll('option')) option.selected = option.defaultSelected;
+      return;
+    }
     const hash = formatLink({ ...current(), ...changes });
     // The same again looks again.
     if (location.hash !== hash) history.pushState(null, '', hash);
@@ -380,6 +410,7 @@ export async function show(main, _, failed, permissions) {
   const stop = new AbortController();
 
   const openKey = (key) => {
+    if (!mayDiscard()) return;
     const hash = formatLink({ ...link, key });
     if (location.hash !== hash) history.pushState(null, '', hash);
     showKey(key);

@@ -1,6 +1,7 @@
 // The elements of a collection: a paged table in which they are added, edited and removed.
 
 import { bytesOf, preview } from './bytes.js';
+import { hasDrafts } from './drafts.js';
 import { focusFirst, focusValue, form, formDialog } from './forms.js';
 import { elementInputs } from './inputs.js';
 import { button, make, table } from './page.js';
@@ -44,6 +45,8 @@ export class Elements {
     this.canEdit = canWrite(...this.type.edit.needs);
     this.canRemove = canWrite(...this.type.remove.needs);
     this.filter = '';
+    /** Whether the page must be read again once its editor is closed. */
+    this.isOutdated = false;
     this.pager = new Pager(
       (position, effort) => this.type.read(callOn(ns, key), this.filter, position, effort),
       (items) => this.render(items));
@@ -91,11 +94,13 @@ export class Elements {
   }
 
   /**
-   * Reads the page again, and gives the focus back to a row.
+   * Reads the page again, and gives the focus back to a row. An editor with changes postpones that.
    * @param {number} at
    */
   async reload(at) {
     this.changed();
+    this.isOutdated = hasDrafts(this.pager.body);
+    if (this.isOutdated) return;
     await this.pager.reload();
     const rows = this.pager.body.querySelectorAll('tbody tr');
     const target = rows[Math.min(at, rows.length - 1)]?.querySelector('button') ?? this.pager.node;
@@ -103,6 +108,7 @@ export class Elements {
   }
 
   add() {
+    if (this.adding.firstChild) return focusFirst(this.adding);
     const inputs = elementInputs(this.kind);
     const editor = form([inputs.node], 'Save', async (send) => {
       const call = callOn(this.ns, this.key, send);
@@ -137,7 +143,7 @@ export class Elements {
       throw error;
     }), (isDone) => {
       editing.replaceWith(row);
-      if (isDone || isStale) this.reload(at);
+      if (isDone || isStale || this.isOutdated) this.reload(at);
       else actions.querySelector('button')?.focus();
     });
     /** @type {HTMLElement} */

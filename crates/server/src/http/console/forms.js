@@ -1,6 +1,7 @@
 // Form controls, and forms that keep what was typed until the server has accepted it.
 
 import { EMPTY, encode, fromEscaped, plainText, toEscaped } from './bytes.js';
+import { markSaved, mayDiscard } from './drafts.js';
 import { button, make, note } from './page.js';
 import { Retries } from './retry.js';
 
@@ -43,8 +44,8 @@ export function bytesInput(label, bytes = EMPTY, rows = 1) {
 }
 
 /**
- * A form that runs `submit` once at a time and shows its error. `close` is called after success, or on Cancel.
- * Ctrl+Enter and Cmd+Enter submit it from any control.
+ * A form that runs `submit` once at a time and shows its error. `close` is called after success, or on Cancel,
+ * which asks if something has been changed. Ctrl+Enter and Cmd+Enter submit it from any control.
  * @param {(Node | false | null)[]} content
  * @param {string} action The text of the submit button.
  * @param {Submit} submit
@@ -68,10 +69,13 @@ export function form(content, action, submit, close, kind = 'main') {
     }
     isBusy = false;
   };
+  const cancel = () => {
+    if (mayDiscard(node)) close(false);
+  };
   const onkeydown = (/** @type {KeyboardEvent} */ event) => {
     if (event.key === 'Escape') {
       event.preventDefault();
-      close(false);
+      cancel();
     } else if (event.key === 'Enter' && (event.ctrlKey || event.metaKey) && !event.defaultPrevented) {
       event.preventDefault();
       node.requestSubmit();
@@ -79,7 +83,8 @@ export function form(content, action, submit, close, kind = 'main') {
   };
   /** @type {HTMLFormElement} */
   const node = make('form', { class: 'editor', onsubmit, onkeydown }, content, problem, make('div', { class: 'bar' },
-    make('button', { type: 'submit', class: kind }, action), button('Cancel', () => close(false))));
+    make('button', { type: 'submit', class: kind }, action), button('Cancel', cancel)));
+  markSaved(node);
   return node;
 }
 
@@ -101,6 +106,9 @@ export function formDialog(title, content, action, submit, kind) {
     }, kind);
     /** @type {HTMLDialogElement} */
     const dialog = make('dialog', { class: 'form', 'aria-label': title }, make('h1', {}, title), node);
+    dialog.oncancel = (event) => {
+      if (!mayDiscard(dialog)) event.preventDefault();
+    };
     dialog.onclose = () => {
       dialog.remove();
       resolve(false);

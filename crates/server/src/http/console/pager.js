@@ -1,5 +1,6 @@
 // Shows a long sequence one page at a time. A search that finds nothing for a while shows progress and can be stopped.
 
+import { mayDiscard } from './drafts.js';
 import { messageOf } from './forms.js';
 import { button, count, make, note } from './page.js';
 
@@ -62,6 +63,7 @@ export class Pager {
         if (thisLoad !== this.latestLoad) return;
         examined += effort;
         if (items.length || next === null || this.isStopped || !this.node.isConnected) {
+          if (!mayDiscard(this.body)) break;
           this.starts = [...starts.slice(0, -1), { position, effort }];
           this.nextPosition = next;
           const isCut = !items.length && next !== null;
@@ -75,7 +77,7 @@ export class Pager {
       }
     } catch (error) {
       if (thisLoad !== this.latestLoad) return;
-      this.body.replaceChildren(note(messageOf(error), 'bad'));
+      if (mayDiscard(this.body)) this.body.replaceChildren(note(messageOf(error), 'bad'));
     }
     const focused = document.activeElement;
     this.stop.hidden = true;
