@@ -60,7 +60,8 @@ export const isSignedIn = () => authorization !== null;
 // The answer, or an error that says why there is none.
 export async function ask(path, options = {}) {
   const headers = { ...options.headers };
-  if (authorization) headers.Authorization = authorization;
+  const sentWith = authorization;
+  if (sentWith) headers.Authorization = sentWith;
   let reply;
   try {
     // The browser must not ask for a password by itself.
@@ -71,7 +72,10 @@ export async function ask(path, options = {}) {
   }
   if (!reply.ok) {
     const problem = await reply.json().catch(() => ({}));
-    throw new Refused(reply.status, problem);
+    const error = new Refused(reply.status, problem);
+    // A late reply says nothing about credentials that were typed in since.
+    if (reply.status === 401 && sentWith === authorization) dispatchEvent(new CustomEvent('unauthenticated', { detail: error }));
+    throw error;
   }
   return reply;
 }

@@ -1,6 +1,6 @@
 // Which page is shown, who is signed in, and whether all is well.
 
-import { ask, isSignedIn, loadStatus, Refused, signIn, signOut, user } from './api.js';
+import { ask, isSignedIn, loadStatus, signIn, signOut, user } from './api.js';
 import { hasDrafts, mayDiscard } from './drafts.js';
 import { button, make, note, problemsOf } from './page.js';
 import * as data from './data.js';
@@ -26,12 +26,12 @@ function showUser() {
   document.getElementById('user').replaceChildren(...(isSignedIn() ? [user || 'token', ' ', out] : []));
 }
 
-function askWho(why) {
+function signInForm(why, done) {
   const name = make('input', { name: 'username', autocomplete: 'username', placeholder: 'name' });
   const secret = make('input', { type: 'password', name: 'password', autocomplete: 'current-password', placeholder: 'password or token' });
-  const form = make('form', { class: 'card', onsubmit: (event) => {
+  return make('form', { class: 'card sign-in', onsubmit: (event) => {
     event.preventDefault();
-    if (signIn(name.value.trim(), secret.value)) show();
+    if (signIn(name.value.trim(), secret.value)) done();
     else askWho('The token contains invalid characters.');
   } },
   make('h1', {}, 'Sign in'),
@@ -40,20 +40,40 @@ function askWho(why) {
   make('div', { class: 'bar' }, make('label', {}, 'Password', secret)),
   make('p', { class: 'faint' }, 'To sign in with a token, leave the name empty.'),
   make('button', { class: 'main' }, 'Sign in'));
-  main.replaceChildren(form);
-  name.focus();
+}
+
+// The form replaces the page, or covers it if that would drop typed text.
+function askWho(why) {
+  main.querySelector('dialog.sign-in')?.remove();
+  if (hasDrafts()) {
+    const form = signInForm(why, () => {
+      dialog.close();
+      showUser();
+      isStatusRefused = false;
+      look();
+    });
+    const dialog = make('dialog', { class: 'sign-in', 'aria-label': 'Sign in', onclose: () => dialog.remove() }, form);
+    main.append(dialog);
+    dialog.showModal();
+  } else {
+    leave();
+    document.getElementById('dialog').close();
+    main.replaceChildren(signInForm(why, show));
+  }
+  main.querySelector('[name=username]').focus();
+}
+
+// Every request that the server refuses for its credentials ends here, whichever page has sent it.
+function unauthenticated(error) {
+  if (!isSignedIn() && main.querySelector('.sign-in')) return;
+  const why = isSignedIn() ? error.message : '';
+  signOut();
+  showUser();
+  askWho(why);
 }
 
 export function failed(error) {
-  if (error.name === 'AbortError') return;
-  if (error instanceof Refused && error.status === 401) {
-    const why = isSignedIn() ? error.message : '';
-    leave();
-    signOut();
-    showUser();
-    askWho(why);
-    return;
-  }
+  if (error.name === 'AbortError' || error.status === 401) return;
   forget();
   const failure = note(error.message, 'bad');
   failure.dataset.failed = error.status === 0 ? 'unreachable' : 'refused';
@@ -137,6 +157,7 @@ function showBanner(problems) {
   if (banner.textContent !== lines.map((line) => line.textContent).join('')) banner.replaceChildren(...lines);
 }
 
+addEventListener('unauthenticated', (event) => unauthenticated(event.detail));
 addEventListener('status', (event) => showBanner(problemsOf(event.detail)));
 addEventListener('status', (event) => showClone(event.detail.is_clone));
 addEventListener('hashchange', (event) => {

@@ -82,7 +82,7 @@ function explain(error) {
   return error.status === 403 ? [error.message] : null;
 }
 
-export async function show(main, _, failed) {
+export async function show(main) {
   let known = null;
   const attempt = (action) => live.attempt(action);
   const draw = (status) => redraw(live.content, page(known.cluster, status.cluster, known.events, attempt));
@@ -97,7 +97,7 @@ export async function show(main, _, failed) {
       draw(status);
     };
   };
-  const live = new LivePage(main, { title: 'Cluster', intervalMs: REFRESH_MS, load, explain }, failed);
+  const live = new LivePage(main, { title: 'Cluster', intervalMs: REFRESH_MS, load, explain });
   const stop = await live.start();
   // The table agrees with the banner, whoever has asked for the status.
   const showStates = (event) => known && draw(event.detail);

@@ -114,8 +114,8 @@ function expiryOf(text, kept) {
 
 class Pane {
   // `list` is told about changes. `leave` goes back to it.
-  constructor(root, ns, may, list, leave, failed) {
-    Object.assign(this, { root, ns, may, list, leave, failed });
+  constructor(root, ns, may, list, leave) {
+    Object.assign(this, { root, ns, may, list, leave });
   }
 
   fill(...children) {
@@ -147,8 +147,7 @@ class Pane {
   }
 
   wrong(error) {
-    if (error.status === 401) this.failed(error);
-    else if (hasDrafts(this.root)) this.say(this.key, error.status === 404 ? 'The key no longer exists.' : error.message);
+    if (hasDrafts(this.root)) this.say(this.key, error.status === 404 ? 'The key no longer exists.' : error.message);
     else if (error.status === 404) {
       // The command that has emptied a collection may have replied with its last element.
       const reply = this.root.querySelector('.reply');
@@ -415,8 +414,8 @@ export async function show(main, _, failed, permissions) {
     if (location.hash !== hash) history.pushState(null, '', hash);
     showKey(key);
   };
-  const list = new KeyList(link, glob, may, openKey, failed);
-  const pane = new Pane(root, ns, may, list, () => openKey(null), failed);
+  const list = new KeyList(link, glob, may, openKey);
+  const pane = new Pane(root, ns, may, list, () => openKey(null));
   const showKey = (key) => {
     list.select(key);
     if (key) pane.open(key);

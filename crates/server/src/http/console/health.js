@@ -174,7 +174,7 @@ async function explain(error) {
   return [...await troubles(), 'Metrics and events require the admin permission.'];
 }
 
-export function show(main, _, failed) {
+export function show(main) {
   const load = async (signal) => {
     const [history, stats, status, wrong] = await Promise.all([json('/v1/admin/history', { signal }), json('/v1/admin/stats', { signal }), loadStatus({ signal }), troubles(signal)]);
     return () => {
@@ -183,7 +183,7 @@ export function show(main, _, failed) {
       isRedrawing = false;
     };
   };
-  const live = new LivePage(main, { title: 'Health', intervalMs: REFRESH_MS, load, explain }, failed);
+  const live = new LivePage(main, { title: 'Health', intervalMs: REFRESH_MS, load, explain });
   selections.clear();
   return live.start();
 }

@@ -1,6 +1,6 @@
 // The key list: a tree or a flat list that loads as it is scrolled, with each key's type, TTL and size.
 
-import { base64, Refused } from './api.js';
+import { base64 } from './api.js';
 import { preview } from './bytes.js';
 import { shortTtl } from './expiry.js';
 import { messageOf } from './forms.js';
@@ -59,7 +59,6 @@ class Branch {
     try {
       await this.readPage();
     } catch (error) {
-      if (error instanceof Refused && error.status === 401) this.list.signIn(error);
       this.status.className = 'bad';
       this.report('stopped', messageOf(error), 'Retry');
     }
@@ -95,13 +94,11 @@ export class KeyList {
    * @param {import('./glob.js').Glob} glob
    * @param {import('./permissions.js').Permissions} may
    * @param {(key: Uint8Array) => void} open
-   * @param {(error: Refused) => void} signIn Called when the credentials are no longer valid.
    */
-  constructor({ ns, search, type, isFlat }, glob, may, open, signIn) {
+  constructor({ ns, search, type, isFlat }, glob, may, open) {
     this.ns = ns;
     this.may = may;
     this.open = open;
-    this.signIn = signIn;
     /** @type {Map<string, HTMLElement>} The rows of keys, by the key in base64. */
     this.rows = new Map();
     /** @type {string | null} */

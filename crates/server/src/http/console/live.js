@@ -31,12 +31,10 @@ export class LivePage {
   /**
    * @param {HTMLElement} main
    * @param {Source} source
-   * @param {(error: unknown) => void} failed
    */
-  constructor(main, source, failed) {
+  constructor(main, source) {
     this.main = main;
     this.source = source;
-    this.failed = failed;
   }
 
   /** Shows the page. Resolves to a function that stops refreshing it. */
@@ -84,7 +82,6 @@ export class LivePage {
       const draw = await this.source.load(AbortSignal.timeout(LOAD_TIMEOUT_MS));
       return () => this.showState(draw);
     } catch (error) {
-      if (error instanceof Refused && error.status === 401) return () => this.failed(error);
       const reasons = error instanceof Refused ? await this.source.explain(error) : null;
       if (reasons) return () => this.showReasons(reasons);
       return () => this.markStale(messageOf(error));

@@ -223,8 +223,8 @@ function explain(error) {
   return error.status === 409 ? [`There are no shards to show: ${error.message}`] : null;
 }
 
-/** @type {(main: HTMLElement, path: string[], failed: (error: unknown) => void) => Promise<() => void>} */
-export function show(main, _, failed) {
+/** @type {(main: HTMLElement) => Promise<() => void>} */
+export function show(main) {
   const page = new ShardsPage(async (title, text, route, body) => {
     if (!await question(title, make('p', {}, text), [{ text: title, value: true, kind: 'main' }])) return;
     await live.attempt(() => post(`/v1/shards/${route}`, body));
@@ -237,6 +237,6 @@ export function show(main, _, failed) {
       if (!page.node.parentNode) live.content.append(page.node);
     };
   };
-  const live = new LivePage(main, { title: 'Shards', intervalMs: REFRESH_MS, load, explain }, failed);
+  const live = new LivePage(main, { title: 'Shards', intervalMs: REFRESH_MS, load, explain });
   return live.start();
 }
