@@ -509,7 +509,7 @@ await run(async () => {
     await saved();
     await signIn('help', '#/data/default/?key=user:2:name');
     await pane.getByText('Bo', { exact: true }).waitFor();
-    assert.deepEqual(await page.locator('main button:visible:not(.row)').allTextContents(), ['Find']);
+    assert.deepEqual(await page.locator('main button:visible:not(.row)').allTextContents(), ['Find', 'Download']);
     await signIn('ada', '#/users');
     for (const name of ['Delete user help', 'Delete role support']) {
       await press(name);

@@ -5,7 +5,7 @@ import { fromBase64 } from './api.js';
 /** @typedef {string | number | { b64: string }} Scalar A string or number in the reply to a command. */
 
 export const EMPTY = new Uint8Array();
-const PREVIEW_BYTES = 300;
+export const PREVIEW_BYTES = 300;
 // Control characters, and invisible characters that reorder the text around them.
 const INVISIBLE = /[\p{Cc}\p{Bidi_Control}\u200b\u2028\u2029\ufeff]/gu;
 

@@ -1,7 +1,7 @@
 // Namespaces, keys in order, one value: as it is, to change, to delete.
 
 import { ask, fromBase64, json, keyPath, lines, lookUp, place, Refused, sendCommand } from './api.js';
-import { EMPTY, encode, percentEncode, preview, textOf } from './bytes.js';
+import { concat, EMPTY, encode, percentEncode, preview, textOf } from './bytes.js';
 import { createKey } from './create.js';
 import { hasDrafts, markSaved, mayDiscard } from './drafts.js';
 import { Elements } from './elements.js';
@@ -16,89 +16,41 @@ import { Retries } from './retry.js';
 import { describe } from './scan.js';
 import { previewKey, readableKey } from './tuples.js';
 import { DOCUMENT, TYPES } from './types.js';
+import { TEXT_PART_BYTES, Viewer } from './viewer.js';
+import { jsonOf } from './views.js';
 
-const SHOWN_BYTES = 1 << 20;
-// JSON is indented so often at most.
-const DEEPEST = 40;
 
 const keyOf = (entry) => (entry.key_b64 === undefined ? encode(entry.key) : fromBase64(entry.key_b64));
 
-// ---- how values are shown ----
-
-const PICTURES = [['image/png', [0x89, 0x50, 0x4e, 0x47]], ['image/jpeg', [0xff, 0xd8, 0xff]], ['image/gif', [0x47, 0x49, 0x46, 0x38]], ['image/webp', [0x52, 0x49, 0x46, 0x46]]];
-const pictureOf = (bytes) => (PICTURES.find(([, magic]) => magic.every((byte, at) => bytes[at] === byte)) || [])[0];
-
-// JSON with a line for each member, and otherwise as it is: numbers keep their digits, members their order.
-function jsonOf(text) {
-  if (!/^\s*[[{]/.test(text)) return null;
-  try {
-    JSON.parse(text);
-  } catch {
-    return null;
-  }
-  const out = [];
-  let [depth, last] = [0, ''];
-  const line = () => `\n${'  '.repeat(Math.min(depth, DEEPEST))}`;
-  for (const [part] of text.matchAll(/"(?:[^"\\]|\\.)*"|[[\]{}:,]|[^\s"[\]{}:,]+/g)) {
-    const [isFirst, closes] = ['[{'.includes(last) && last !== '', ']}'.includes(part)];
-    if (closes) depth -= 1;
-    // An empty one stays on its line.
-    if (isFirst !== closes) out.push(line());
-    out.push(part);
-    if ('[{'.includes(part)) depth += 1;
-    else if (part === ',') out.push(line());
-    else if (part === ':') out.push(' ');
-    last = part;
-  }
-  return out.join('');
-}
-
-function hexOf(bytes) {
-  const rows = [];
-  for (let at = 0; at < Math.min(bytes.length, 1 << 16); at += 16) {
-    const row = [...bytes.subarray(at, at + 16)];
-    const hex = row.map((b) => b.toString(16).padStart(2, '0')).join(' ').padEnd(47);
-    const text = row.map((b) => (b > 31 && b < 127 ? String.fromCharCode(b) : '.')).join('');
-    rows.push(`${at.toString(16).padStart(8, '0')}  ${hex}  ${text}`);
-  }
-  return rows.join('\n') + (bytes.length > 1 << 16 ? '\n…' : '');
-}
-
-function viewOf(form, bytes) {
-  if (form === 'picture') {
-    const url = URL.createObjectURL(new Blob([bytes], { type: pictureOf(bytes) }));
-    return make('img', { src: url, alt: 'Image preview of the value', onload: () => URL.revokeObjectURL(url) });
-  }
-  const text = { text: (b) => textOf(b, true), json: (b) => jsonOf(textOf(b)), hex: hexOf }[form](bytes);
-  return make('pre', { class: form, tabindex: '0' }, text);
-}
-
 // ---- one key ----
 
+async function readAll(ns, key, version) {
+  const reply = await ask(keyPath(ns, key), { headers: { 'If-Match': version } }).catch((error) => {
+    throw error.status === 412 ? new Error('The key has been modified since you opened it. Open it again.') : error;
+  });
+  return new Uint8Array(await reply.arrayBuffer());
+}
+
+// Of a large value, this reads only what the viewer shows first.
 async function read(ns, key) {
   const reply = await ask(keyPath(ns, key));
-  const length = Number(reply.headers.get('content-length'));
+  // A proxy may drop or change the length, which only reading to the end then reveals.
+  const declared = reply.headers.has('content-encoding') ? 0 : Number(reply.headers.get('content-length'));
   const parts = [];
   let got = 0;
   const reader = reply.body.getReader();
-  while (got < SHOWN_BYTES) {
+  while (!declared || got <= TEXT_PART_BYTES) {
     const { done, value } = await reader.read();
     if (done) break;
     parts.push(value);
     got += value.length;
   }
-  if (got >= SHOWN_BYTES) reader.cancel();
-  const whole = new Uint8Array(got);
-  const bytes = whole.subarray(0, SHOWN_BYTES);
-  let at = 0;
-  for (const part of parts) {
-    whole.set(part, at);
-    at += part.length;
-  }
+  reader.cancel();
+  const length = declared || got;
   return {
-    bytes,
-    length: length || got,
-    isWhole: length ? got === length && got <= SHOWN_BYTES : got < SHOWN_BYTES,
+    bytes: concat(parts),
+    length,
+    readAll: () => readAll(ns, key, reply.headers.get('etag')),
     isDocument: reply.headers.get('content-type') === 'application/json',
     version: reply.headers.get('etag'),
     expires: reply.headers.get('kv-expires-at'),
@@ -185,20 +137,15 @@ class Pane {
 
   value(found) {
     const { bytes, version, expires } = found;
-    const text = textOf(bytes, !found.isWhole);
-    const forms = [text !== null && jsonOf(text) !== null && 'json', text !== null && 'text', pictureOf(bytes) && 'picture', 'hex'].filter(Boolean);
-    const form = pictureOf(bytes) ? 'picture' : forms[0];
-    const view = make('div', {}, viewOf(form, bytes));
-    const choose = make('select', { onchange: () => view.replaceChildren(viewOf(choose.value, bytes)) },
-      forms.map((name) => make('option', { value: name, selected: name === form }, name === 'json' ? 'JSON' : name)));
+    const text = found.length <= TEXT_PART_BYTES ? textOf(bytes) : null;
+    const viewer = new Viewer(found, readableKey(this.key));
     // A text field has one kind of line end.
     const ends = text !== null && text.includes('\r') ? (/[^\r]\n|^\n|\r(?!\n)/.test(text) ? null : '\r\n') : '\n';
-    const edit = this.may.canWrite(this.ns, this.key) && button('Edit', () => this.edit(found, text, ends), { disabled: text === null || ends === null || !found.isWhole });
-    const facts = [found.isDocument && 'JSON document', size(found.length), `version ${version.replaceAll('"', '')}`, expires ? `expires ${until(expires * 1000)}` : 'does not expire',
-      !found.isWhole && `showing the first ${size(bytes.length)}`];
+    const edit = this.may.canWrite(this.ns, this.key) && button('Edit', () => this.edit(found, text, ends), { disabled: text === null || ends === null });
+    const facts = [found.isDocument && 'JSON document', size(found.length), `version ${version.replaceAll('"', '')}`, expires ? `expires ${until(expires * 1000)}` : 'does not expire'];
     this.fill(...this.head(facts),
-      make('div', { class: 'bar' }, make('label', {}, 'View as', choose), edit, this.actions(() => this.remove(version), () => this.open(this.key))),
-      view);
+      make('div', { class: 'bar' }, viewer.controls, edit, this.actions(() => this.remove(version), () => this.open(this.key))),
+      viewer.node);
   }
 
   edit(found, text, ends) {

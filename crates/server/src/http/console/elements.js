@@ -1,12 +1,13 @@
 // The elements of a collection: a paged table in which they are added, edited and removed.
 
-import { bytesOf, preview } from './bytes.js';
+import { bytesOf, preview, PREVIEW_BYTES } from './bytes.js';
 import { hasDrafts } from './drafts.js';
 import { focusFirst, focusValue, form, formDialog } from './forms.js';
 import { elementInputs } from './inputs.js';
-import { button, make, table } from './page.js';
+import { button, make, size, table } from './page.js';
 import { Pager } from './pager.js';
 import { callOn, TYPES } from './types.js';
+import { Viewer } from './viewer.js';
 
 /**
  * @typedef {import('./types.js').Item} Item
@@ -17,6 +18,21 @@ const EXISTS = 'An element with this name already exists. Nothing was changed.';
 
 /** @type {(bytes: Uint8Array) => HTMLElement} */
 const text = (bytes) => make('span', { class: 'key' }, preview(bytes));
+
+/** @param {Uint8Array} bytes */
+function viewAll(bytes) {
+  const viewer = new Viewer({ bytes, length: bytes.length, readAll: async () => bytes }, 'element');
+  const content = [make('div', { class: 'bar' }, viewer.controls), make('div', { class: 'field' }, viewer.node)];
+  formDialog(`Element of ${size(bytes.length)}`, content, 'Close', async () => {}, 'main only');
+  viewer.node.focus();
+}
+
+/** @type {(bytes: Uint8Array) => HTMLElement} The start of the bytes, and a way to the rest. */
+function cell(bytes) {
+  if (bytes.length <= PREVIEW_BYTES) return text(bytes);
+  const more = button(`View all ${size(bytes.length)}`, () => viewAll(bytes), { class: 'link' });
+  return make('span', {}, text(bytes), ' ', more);
+}
 
 class Conflict extends Error {
   /** @param {Uint8Array | null} current The element's value now. */
@@ -73,7 +89,7 @@ export class Elements {
   render(items) {
     const hasActions = this.canEdit || this.canRemove;
     const rows = items.map((item, at) => {
-      const cells = this.kind === 'stream' ? [text(item[0]), fieldsOf(item)] : item.map(text);
+      const cells = this.kind === 'stream' ? [text(item[0]), fieldsOf(item, cell)] : item.map(cell);
       /** @type {HTMLElement} */
       const actions = make('span', { class: 'actions' },
         this.canEdit && button('Edit', () => this.edit(item, at, actions)),
@@ -103,7 +119,7 @@ export class Elements {
     if (this.isOutdated) return;
     await this.pager.reload();
     const rows = this.pager.body.querySelectorAll('tbody tr');
-    const target = rows[Math.min(at, rows.length - 1)]?.querySelector('button') ?? this.pager.node;
+    const target = rows[Math.min(at, rows.length - 1)]?.querySelector('.actions')?.querySelector('button') ?? this.pager.node;
     if (document.activeElement === document.body) target.focus();
   }
 
@@ -160,7 +176,7 @@ export class Elements {
    */
   async remove(item, at) {
     const shown = this.type.heads.map((head, column) => make('p', {}, make('span', { class: 'faint' }, `${head.replace('#', '')} `),
-      this.kind === 'stream' && column ? fieldsOf(item) : text(item[column])));
+      this.kind === 'stream' && column ? fieldsOf(item, text) : text(item[column])));
     // A repeat must be the same request, and the words for a list have a random part.
     const words = this.type.remove.words(item, item);
     let wasSent = false;
@@ -172,6 +188,6 @@ export class Elements {
   }
 }
 
-/** @type {(entry: Item) => HTMLElement} */
-const fieldsOf = ([, ...fields]) => make('span', { class: 'fields' },
-  fields.flatMap((name, at) => (at % 2 ? [] : [make('span', {}, make('span', { class: 'faint' }, text(name), ' '), text(fields[at + 1]))])));
+/** @type {(entry: Item, show: typeof text) => HTMLElement} */
+const fieldsOf = ([, ...fields], show) => make('span', { class: 'fields' },
+  fields.flatMap((name, at) => (at % 2 ? [] : [make('span', {}, make('span', { class: 'faint' }, show(name), ' '), show(fields[at + 1]))])));
