@@ -1,11 +1,13 @@
 // The page that browses a range of keys, in either direction, and counts it.
 //
 // Each page is read when it is shown. A snapshot would expire while somebody looks at one.
+//
+// The URL holds the range, and its entry in the browser's history holds the page within it.
 
 import { base64url, fromBase64, json, place } from './api.js';
 import { preview } from './bytes.js';
 import { bytesInput, messageOf } from './forms.js';
-import { formatLink } from './link.js';
+import { formatLink, parametersOf, remember, withParameters } from './link.js';
 import { button, count, make, note, table, until } from './page.js';
 import { PAGE_ITEMS, Pager } from './pager.js';
 import { previewKey } from './tuples.js';
@@ -13,6 +15,8 @@ import { DOCUMENT } from './types.js';
 
 /** More than a preview shows, and a whole number of base64 groups. */
 const DECODED_CHARACTERS = 4096;
+/** A checked box in the URL. */
+const CHECKED = 'true';
 
 /** @typedef {{ key_b64: string, value_b64?: string, type?: string, version: number, expires_at_ms?: number }} Entry */
 
@@ -36,10 +40,13 @@ function entryTable(ns, entries, hasValues) {
   return table(['Key', ...(hasValues ? ['Value'] : []), 'Expires', '#Version'], rows, 'No keys in this range.', true);
 }
 
-/** @param {string} text */
-function checkbox(text) {
+/**
+ * @param {string} text
+ * @param {boolean} checked
+ */
+function checkbox(text, checked) {
   /** @type {HTMLInputElement} */
-  const box = make('input', { type: 'checkbox' });
+  const box = make('input', { type: 'checkbox', checked });
   return { node: make('label', {}, box, text), read: () => box.checked };
 }
 
@@ -47,12 +54,20 @@ function checkbox(text) {
 export async function show(main) {
   /** @type {{ namespaces: { name: string }[] }} */
   const { namespaces } = await json('/v1/ns');
+  if (!main.isConnected) return;
+  const given = parametersOf(location.hash);
+  const chosen = given.text('ns') || 'default';
+  const names = new Set([...namespaces.map(({ name }) => name), ...(given.text('ns') ? [chosen] : [])]);
   const namespace = make('select', { 'aria-label': 'Namespace' },
-    namespaces.map(({ name }) => make('option', { value: name, selected: name === 'default' }, name)));
-  const bounds = { start: bytesInput('Start'), end: bytesInput('End'), prefix: bytesInput('Prefix') };
-  const includeEnd = checkbox('Include the end');
-  const descending = checkbox('Descending');
-  const values = checkbox('Values');
+    [...names].map((name) => make('option', { value: name, selected: name === chosen }, name)));
+  const bounds = {
+    start: bytesInput('Start', given.bytes('start')),
+    end: bytesInput('End', given.bytes('end')),
+    prefix: bytesInput('Prefix', given.bytes('prefix')),
+  };
+  const includeEnd = checkbox('Include the end', given.text('include_end') === CHECKED);
+  const descending = checkbox('Descending', given.text('descending') === CHECKED);
+  const values = checkbox('Values', given.text('values') === CHECKED);
   const total = make('span', { role: 'status' });
   const results = make('div');
   let counting = new AbortController();
@@ -65,6 +80,16 @@ export async function show(main) {
     }
     return path;
   };
+  const link = () => {
+    const parameters = Object.entries(bounds).map(([name, input]) => [name, input.read()]);
+    return withParameters('#/range', {
+      ns: namespace.value,
+      ...Object.fromEntries(parameters.filter(([, bound]) => bound.length)),
+      include_end: includeEnd.read() && CHECKED,
+      descending: descending.read() && CHECKED,
+      values: values.read() && CHECKED,
+    });
+  };
   const forgetCount = () => {
     counting.abort();
     total.replaceChildren();
@@ -75,6 +100,7 @@ export async function show(main) {
     const { signal } = counting;
     total.replaceChildren('Counting\u2026 ', button('Stop', forgetCount));
     try {
+      remember(link());
       const page = await json(`${rangePath()}&count_only`, { signal });
       total.replaceChildren(`${count(page.count)} ${page.count === 1 ? 'key' : 'keys'}`);
     } catch (error) {
@@ -90,11 +116,18 @@ export async function show(main) {
       const page = await json(path, { headers: cursor ? { 'KV-Cursor': cursor } : {} });
       return { items: page.entries, next: page.next_cursor };
     };
-    return new Pager(read, (entries) => entryTable(ns, entries, hasValues));
+    const hash = location.hash;
+    /** @type {Pager<Entry>} */
+    const pager = new Pager(read, (entries) => {
+      if (pager.node.isConnected) history.replaceState({ starts: pager.starts }, '', hash);
+      return entryTable(ns, entries, hasValues);
+    });
+    return pager;
   };
   const browse = (/** @type {Event} */ event) => {
     event.preventDefault();
     try {
+      remember(link());
       const pager = newPager();
       results.replaceChildren(pager.node);
       pager.restart();
@@ -110,5 +143,10 @@ export async function show(main) {
       make('div', { class: 'bar' }, includeEnd.node, descending.node, values.node),
       make('div', { class: 'bar' }, make('button', { class: 'main' }, 'Show'), button('Count', countKeys), total)),
     results));
+  if (given.text('ns')) {
+    const pager = newPager();
+    results.replaceChildren(pager.node);
+    pager.turn(history.state?.starts ?? pager.starts);
+  }
   return forgetCount;
 }

@@ -10,7 +10,7 @@ import { form as editor } from './forms.js';
 import { Glob } from './glob.js';
 import { groupsView } from './groups.js';
 import { KeyList } from './keylist.js';
-import { formatLink, parseLink } from './link.js';
+import { formatLink, parseLink, remember } from './link.js';
 import { button, count, make, note, question, size, until } from './page.js';
 import { Retries } from './retry.js';
 import { describe } from './scan.js';
@@ -337,9 +337,8 @@ export async function show(main, _, failed, permissions) {
       for (const option of form.querySelectorAll('option')) option.selected = option.defaultSelected;
       return;
     }
-    const hash = formatLink({ ...current(), ...changes });
     // The same again looks again.
-    if (location.hash !== hash) history.pushState(null, '', hash);
+    remember(formatLink({ ...current(), ...changes }));
     refocus = form.contains(document.activeElement) ? [...form.elements].indexOf(document.activeElement) : -1;
     dispatchEvent(new Event('hashchange'));
   };
@@ -357,8 +356,7 @@ export async function show(main, _, failed, permissions) {
 
   const openKey = (key) => {
     if (!mayDiscard()) return;
-    const hash = formatLink({ ...link, key });
-    if (location.hash !== hash) history.pushState(null, '', hash);
+    remember(formatLink({ ...link, key }));
     showKey(key);
   };
   const list = new KeyList(link, glob, may, openKey);

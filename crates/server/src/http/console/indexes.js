@@ -1,9 +1,9 @@
 // The page that lists the secondary indexes of a namespace, and runs a query.
 
 import { command, json } from './api.js';
-import { bytesOf, preview } from './bytes.js';
+import { bytesOf, compare, preview } from './bytes.js';
 import { labelled, messageOf } from './forms.js';
-import { formatLink } from './link.js';
+import { formatLink, parametersOf, remember, withParameters } from './link.js';
 import { count, make, note, table } from './page.js';
 
 const SHOWN_HITS = 20;
@@ -44,14 +44,17 @@ function hitRow(ns, { id, extra_attributes: fields }) {
 
 /** @type {(ns: string, names: Scalar[]) => HTMLElement} */
 function searchForm(ns, names) {
-  const index = make('select', {}, names.map((name) => make('option', {}, shown(name))));
-  const query = make('input', { value: '*', spellcheck: 'false', autocomplete: 'off' });
+  const given = parametersOf(location.hash);
+  const givenName = given.bytes('index');
+  const givenAt = givenName ? names.findIndex((name) => compare(bytesOf(name), givenName) === 0) : -1;
+  const index = make('select', {}, names.map((name, at) => make('option', { selected: at === givenAt }, shown(name))));
+  const givenQuery = givenName ? given.text('query') : '*';
+  const query = make('input', { value: givenQuery, spellcheck: 'false', autocomplete: 'off' });
   const results = make('div', { role: 'status' });
-  /** @type {(event: Event) => Promise<void>} */
-  const search = async (event) => {
-    event.preventDefault();
+  const chosenName = () => bytesOf(names[index.selectedIndex]);
+  const search = async () => {
     try {
-      const name = bytesOf(names[index.selectedIndex]);
+      const name = chosenName();
       /** @type {{ total_results: number, results: Hit[] }} */
       const found = await command(ns, 'FT.SEARCH', name, query.value, 'LIMIT', 0, SHOWN_HITS, 'DIALECT', 2);
       const total = found.total_results;
@@ -63,7 +66,13 @@ function searchForm(ns, names) {
       results.replaceChildren(note(messageOf(error), 'bad'));
     }
   };
-  return make('form', { onsubmit: search },
+  const onsubmit = (/** @type {Event} */ event) => {
+    event.preventDefault();
+    remember(withParameters(`#/indexes/${encodeURIComponent(ns)}`, { index: chosenName(), query: query.value }));
+    search();
+  };
+  if (givenAt >= 0) search();
+  return make('form', { onsubmit },
     make('h2', {}, 'Search'),
     labelled('Index', index),
     labelled('Query', query, 'For example: tea @city:{berlin} @price:[0 10]'),

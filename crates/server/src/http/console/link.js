@@ -1,4 +1,5 @@
-// The URL of the data page: #/data/NAMESPACE/SEARCH?type=TYPE&view=list&key=KEY. Every part is optional.
+// The URLs of pages. That of the data page is #/data/NAMESPACE/SEARCH?type=TYPE&view=list&key=KEY.
+// Every part is optional.
 
 import { encode, percentDecode, percentEncode } from './bytes.js';
 
@@ -14,24 +15,52 @@ import { encode, percentDecode, percentEncode } from './bytes.js';
 /** @type {(text: string) => string} */
 const decode = (text) => new TextDecoder().decode(percentDecode(text));
 
+/**
+ * The parameters after the `?` of a link. URLSearchParams would replace bytes that are not UTF-8.
+ * @param {string} hash
+ */
+export function parametersOf(hash) {
+  const query = hash.replace(/^[^?]*/, '');
+  const bytes = (/** @type {string} */ name) => {
+    const value = new RegExp(`(?:^\\?|&)${name}=([^&]*)`).exec(query)?.[1];
+    return value === undefined ? undefined : percentDecode(value);
+  };
+  const text = (/** @type {string} */ name) => new TextDecoder().decode(bytes(name));
+  return { bytes, text };
+}
+
+/** @type {(path: string, parameters: Record<string, Uint8Array | string | false | null | undefined>) => string} */
+export function withParameters(path, parameters) {
+  const pairs = [];
+  for (const [name, value] of Object.entries(parameters)) {
+    if (value) pairs.push(`${name}=${percentEncode(typeof value === 'string' ? encode(value) : value)}`);
+  }
+  return pairs.length ? `${path}?${pairs.join('&')}` : path;
+}
+
+/**
+ * Gives what the page now shows an entry in the browser's history.
+ * @param {string} hash
+ */
+export function remember(hash) {
+  if (location.hash !== hash) history.pushState(null, '', hash);
+}
+
 /** @type {(hash: string) => Required<Link>} */
 export function parseLink(hash) {
-  const [, path, query] = /^([^?]*)\??(.*)$/s.exec(hash) ?? [];
-  const [, , ns = '', search = ''] = path.split('/');
-  // URLSearchParams would replace the bytes of a key that are not UTF-8.
-  const parameter = (/** @type {string} */ name) => new RegExp(`(?:^|&)${name}=([^&]*)`).exec(query)?.[1];
-  const key = parameter('key');
+  const [, , ns = '', search = ''] = hash.split('?')[0].split('/');
+  const parameters = parametersOf(hash);
   return {
     ns: decode(ns),
     search: decode(search),
-    type: parameter('type') ?? '',
-    isFlat: parameter('view') === 'list',
-    key: key === undefined ? null : percentDecode(key),
+    type: parameters.text('type'),
+    isFlat: parameters.text('view') === 'list',
+    key: parameters.bytes('key') ?? null,
   };
 }
 
 /** @type {(link: Link) => string} */
 export function formatLink({ ns, search = '', type, isFlat, key }) {
-  const query = [type && `type=${type}`, isFlat && 'view=list', key && `key=${percentEncode(key)}`].filter(Boolean);
-  return `#/data/${percentEncode(encode(ns))}/${percentEncode(encode(search))}${query.length ? '?' : ''}${query.join('&')}`;
+  const path = `#/data/${percentEncode(encode(ns))}/${percentEncode(encode(search))}`;
+  return withParameters(path, { type, view: isFlat && 'list', key });
 }

@@ -17,7 +17,7 @@ export class Pager {
   /**
    * @param {(position: string, effort: number) => Promise<Page<T>>} read Reads from a position, which is empty at
    *   first. A search examines about `effort` items.
-   * @param {(items: T[]) => Node} render
+   * @param {(items: T[]) => Node} render Called once `starts` describes the page of these items.
    */
   constructor(read, render) {
     this.read = read;
