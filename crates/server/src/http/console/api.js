@@ -74,7 +74,9 @@ export async function ask(path, options = {}) {
     const problem = await reply.json().catch(() => ({}));
     const error = new Refused(reply.status, problem);
     // A late reply says nothing about credentials that were typed in since.
-    if (reply.status === 401 && sentWith === authorization) dispatchEvent(new CustomEvent('unauthenticated', { detail: error }));
+    if (reply.status === 401 && sentWith === authorization) {
+      dispatchEvent(new CustomEvent('unauthenticated', { detail: error }));
+    }
     throw error;
   }
   return reply;

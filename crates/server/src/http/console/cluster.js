@@ -29,12 +29,15 @@ async function change(name, { node, http, peer }, attempt) {
   const answer = await question(text, content, [{ text, value: true, kind: kind || 'main' }]);
   if (!answer) return;
   await attempt(async () => {
-    if (typed && number.value.trim() !== String(node)) throw new Error(`Node ${node} was not removed: the ID did not match.`);
+    if (typed && number.value.trim() !== String(node)) {
+      throw new Error(`Node ${node} was not removed: the ID did not match.`);
+    }
     await post(`/v1/cluster/${name}`, { node });
   });
 }
 
-const stateOf = ({ state, reason }) => make('span', { class: STATE_CLASSES[state] }, `● ${state}`, reason && make('small', {}, reason));
+const stateOf = ({ state, reason }) =>
+  make('span', { class: STATE_CLASSES[state] }, `● ${state}`, reason && make('small', {}, reason));
 
 function page(cluster, health, events, attempt) {
   const hasLeader = cluster.leader !== null && ['healthy', 'degraded'].includes(health.state);
@@ -52,7 +55,8 @@ function page(cluster, health, events, attempt) {
       version || (state === 'live' ? 'older release' : '–'),
       make('span', { class: lag > 1000 ? 'warn' : null }, lag == null ? '–' : count(lag)),
       heard,
-      make('span', { class: 'bar' }, changesOf(member, state, standby).map((name) => button(CHANGES[name].text, () => change(name, member, attempt), { id: `${name}-${member.node}`, class: CHANGES[name].kind }))),
+      make('span', { class: 'bar' }, changesOf(member, state, standby).map((name) => button(CHANGES[name].text,
+        () => change(name, member, attempt), { id: `${name}-${member.node}`, class: CHANGES[name].kind }))),
     ];
   });
   const knows = cluster.members.map((member) => member.knows_level || 0);

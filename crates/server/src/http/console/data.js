@@ -144,7 +144,8 @@ class Pane {
     const edit = this.may.canWrite(this.ns, this.key) && button('Edit', () => this.edit(found, text, ends), { disabled: text === null || ends === null });
     const facts = [found.isDocument && 'JSON document', size(found.length), `version ${version.replaceAll('"', '')}`, expires ? `expires ${until(expires * 1000)}` : 'does not expire'];
     this.fill(...this.head(facts),
-      make('div', { class: 'bar' }, viewer.controls, edit, this.actions(() => this.remove(version), () => this.open(this.key))),
+      make('div', { class: 'bar' }, viewer.controls, edit,
+        this.actions(() => this.remove(version), () => this.open(this.key))),
       viewer.node);
   }
 
@@ -184,8 +185,11 @@ class Pane {
     const what = now ? 'The key has been modified since you opened it.' : 'The key has been deleted since you opened it.';
     const answers = [{ text: 'Overwrite', value: 'mine', kind: 'danger' }, now && { text: 'Discard mine and show current value', value: 'theirs', kind: 'main' }].filter(Boolean);
     const losesExpiry = !now && found.expires && expiry.trim() === 'unchanged';
-    const effect = losesExpiry ? ' Overwriting creates it without an expiry. To set one, cancel and fill in "Expires in".' : '';
-    const answer = await question('Write conflict', [make('p', { class: 'key' }, readableKey(key)), make('p', {}, `${what} Your change was not saved.${effect}`)], answers);
+    const effect = losesExpiry
+      ? ' Overwriting creates it without an expiry. To set one, cancel and fill in "Expires in".'
+      : '';
+    const text = make('p', {}, `${what} Your change was not saved.${effect}`);
+    const answer = await question('Write conflict', [make('p', { class: 'key' }, readableKey(key)), text], answers);
     if (answer === 'theirs') await this.open(key);
     if (answer !== 'mine') return;
     // The expiry belongs to the version. The old one may have passed, and would then delete the key.
@@ -253,14 +257,16 @@ class Pane {
       elements.node.hidden = at > 0;
       groups.replaceChildren(at > 0 ? groupsView(ns, key) : '');
     };
-    const tabs = ['Entries', 'Consumer groups'].map((text, at) => button(text, () => showTab(at), { 'aria-pressed': String(at === 0) }));
+    const tabs = ['Entries', 'Consumer groups']
+      .map((text, at) => button(text, () => showTab(at), { 'aria-pressed': String(at === 0) }));
     const afterCommand = () => {
       if (elements.node.hidden) showTab(1);
       return elements.reload(0);
     };
     this.fill(this.title(), summary, make('div', { class: 'bar' }, this.actions(() => this.remove(version), update)),
       isWritable && !hasScripts && note('Editing in place needs scripts, which are turned off for you or for this server. Use a command below instead.'),
-      kind === 'stream' && make('div', { class: 'tabs' }, tabs), elements.node, groups, isWritable && this.prompt(kind, afterCommand));
+      kind === 'stream' && make('div', { class: 'tabs' }, tabs), elements.node, groups,
+      isWritable && this.prompt(kind, afterCommand));
     await elements.pager.reload();
   }
 
@@ -273,7 +279,8 @@ class Pane {
     const form = make('form', { onsubmit: async (event) => {
       event.preventDefault();
       try {
-        const reply = await sendCommand(retries.send, this.ns, ...wordsOf(line.value).map((word) => (word === 'KEY' ? key : word)));
+        const words = wordsOf(line.value).map((word) => (word === 'KEY' ? key : word));
+        const reply = await sendCommand(retries.send, this.ns, ...words);
         markSaved(form);
         out.textContent = JSON.stringify(reply, null, 1);
         afterCommand();

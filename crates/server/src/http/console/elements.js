@@ -119,7 +119,8 @@ export class Elements {
     if (this.isOutdated) return;
     await this.pager.reload();
     const rows = this.pager.body.querySelectorAll('tbody tr');
-    const target = rows[Math.min(at, rows.length - 1)]?.querySelector('.actions')?.querySelector('button') ?? this.pager.node;
+    const actions = rows[Math.min(at, rows.length - 1)]?.querySelector('.actions');
+    const target = actions?.querySelector('button') ?? this.pager.node;
     if (document.activeElement === document.body) target.focus();
   }
 

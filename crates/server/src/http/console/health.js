@@ -176,7 +176,12 @@ async function explain(error) {
 
 export function show(main) {
   const load = async (signal) => {
-    const [history, stats, status, wrong] = await Promise.all([json('/v1/admin/history', { signal }), json('/v1/admin/stats', { signal }), loadStatus({ signal }), troubles(signal)]);
+    const [history, stats, status, wrong] = await Promise.all([
+      json('/v1/admin/history', { signal }),
+      json('/v1/admin/stats', { signal }),
+      loadStatus({ signal }),
+      troubles(signal),
+    ]);
     return () => {
       isRedrawing = true;
       redraw(live.content, page(history, stats, status, wrong));
