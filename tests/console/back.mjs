@@ -24,7 +24,7 @@ await run(async () => {
     await field('Namespace').selectOption('a&b');
     await field('Start').fill('k:010');
     await field('End').fill(END);
-    await field('\\xNN escapes in End').check();
+    await field('Encoding of End').selectOption('escaped');
     await field('Descending').check();
     await press('Show');
     await press('Next');

@@ -354,7 +354,7 @@ await run(async () => {
   });
   await step(page, 'create a key', async () => {
     await press('New key');
-    await dialog.locator('select').selectOption('zset');
+    await dialog.getByLabel('Type').selectOption('zset');
     await type('Key', 'scores');
     await type('Member', 'one');
     await type('Expires in', '1h');
@@ -457,7 +457,7 @@ await run(async () => {
     await press('Cancel');
     await press('New key');
     assert.equal(await dialog.getByLabel('Key', { exact: true }).inputValue(), 'user:2:');
-    await dialog.locator('select').selectOption('hash');
+    await dialog.getByLabel('Type').selectOption('hash');
     await type('Field', 'plan');
     await press('Create');
     await press('Edit', element('plan'));

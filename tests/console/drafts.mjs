@@ -110,10 +110,10 @@ await run(async () => {
   await step(page, 'dialogs', async () => {
     await visit('#/data');
     await press('New key');
-    await dialog.locator('select').selectOption('hash');
+    await dialog.getByLabel('Type').selectOption('hash');
     await field('Field').fill(TYPED);
-    await dialog.locator('select').selectOption('set');
-    await dialog.locator('select').selectOption('hash');
+    await dialog.getByLabel('Type').selectOption('set');
+    await dialog.getByLabel('Type').selectOption('hash');
     await decline('Field', escape);
     await dialog.getByRole('heading').click();
     await decline('Field', escape);

@@ -36,9 +36,9 @@ await run(async () => {
 
   await step(page, 'the tree groups tuples by their elements', async () => {
     await page.goto(`${server.url}/ui#/data`);
-    await shows(rows, [ALL_TYPES, '("order", \u2026)', '\\x02use', '&']);
+    await shows(rows, [ALL_TYPES, '("order",)', '\\x02use', '&']);
     await rows.nth(1).click();
-    await shows(rows, [ALL_TYPES, '("order", \u2026)', ...orders, '\\x02use', '&']);
+    await shows(rows, [ALL_TYPES, '("order",)', ...orders, '\\x02use', '&']);
   });
   await step(page, 'the pane names a tuple', async () => {
     await rows.first().click();

@@ -5,8 +5,9 @@
 // The URL holds the range, and its entry in the browser's history holds the page within it.
 
 import { base64url, fromBase64, json, place } from './api.js';
-import { preview } from './bytes.js';
-import { bytesInput, messageOf } from './forms.js';
+import { compare, preview } from './bytes.js';
+import { messageOf } from './forms.js';
+import { keyInput } from './keyinput.js';
 import { formatLink, parametersOf, remember, withParameters } from './link.js';
 import { button, count, make, note, table, until } from './page.js';
 import { PAGE_ITEMS, Pager } from './pager.js';
@@ -61,9 +62,9 @@ export async function show(main) {
   const namespace = make('select', { 'aria-label': 'Namespace' },
     [...names].map((name) => make('option', { value: name, selected: name === chosen }, name)));
   const bounds = {
-    start: bytesInput('Start', given.bytes('start')),
-    end: bytesInput('End', given.bytes('end')),
-    prefix: bytesInput('Prefix', given.bytes('prefix')),
+    start: keyInput('Start', given.bytes('start')),
+    end: keyInput('End', given.bytes('end')),
+    prefix: keyInput('Prefix', given.bytes('prefix'), { mayBeTuple: given.text('tuple_prefix') === CHECKED }),
   };
   const includeEnd = checkbox('Include the end', given.text('include_end') === CHECKED);
   const descending = checkbox('Descending', given.text('descending') === CHECKED);
@@ -73,18 +74,25 @@ export async function show(main) {
   let counting = new AbortController();
 
   const rangePath = () => {
-    let path = `${place(namespace.value)}/range?key_enc=base64url&include_end=${includeEnd.read()}`;
-    for (const [name, input] of Object.entries(bounds)) {
-      const bound = input.read();
+    const prefix = bounds.prefix.read();
+    const range = { start: bounds.start.read().bytes, end: bounds.end.read().bytes, prefix: prefix.bytes };
+    let isEndIncluded = includeEnd.read();
+    if (prefix.end && (!range.end.length || compare(range.end, prefix.end) >= 0)) {
+      range.end = prefix.end;
+      isEndIncluded = false;
+    }
+    let path = `${place(namespace.value)}/range?key_enc=base64url&include_end=${isEndIncluded}`;
+    for (const [name, bound] of Object.entries(range)) {
       if (bound.length) path += `&${name}=${base64url(bound)}`;
     }
     return path;
   };
   const link = () => {
-    const parameters = Object.entries(bounds).map(([name, input]) => [name, input.read()]);
+    const parameters = Object.entries(bounds).map(([name, input]) => [name, input.read().bytes]);
     return withParameters('#/range', {
       ns: namespace.value,
       ...Object.fromEntries(parameters.filter(([, bound]) => bound.length)),
+      tuple_prefix: bounds.prefix.read().end !== null && CHECKED,
       include_end: includeEnd.read() && CHECKED,
       descending: descending.read() && CHECKED,
       values: values.read() && CHECKED,

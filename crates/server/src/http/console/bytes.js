@@ -8,6 +8,7 @@ export const EMPTY = new Uint8Array();
 export const PREVIEW_BYTES = 300;
 // Control characters, and invisible characters that reorder the text around them.
 const INVISIBLE = /[\p{Cc}\p{Bidi_Control}\u200b\u2028\u2029\ufeff]/gu;
+const ESCAPES = new Map([['\\n', '\n'], ['\\r', '\r'], ['\\t', '\t'], ['\\0', '\0'], ['\\"', '"'], ['\\\\', '\\']]);
 
 /** @type {(text: string) => Uint8Array} */
 export const encode = (text) => new TextEncoder().encode(text);
@@ -69,11 +70,14 @@ export function toEscaped(bytes) {
   return text.replaceAll('\\', '\\\\').replace(INVISIBLE, (character) => ascii(encode(character)));
 }
 
-/** @param {string} text */
+/**
+ * Also reads the escapes that `firn scan` prints.
+ * @param {string} text
+ */
 export function fromEscaped(text) {
-  return concat(Array.from(text.matchAll(/\\x([0-9a-fA-F]{2})|\\\\?|[^\\]+/g), ([part, digits]) => {
+  return concat(Array.from(text.matchAll(/\\x([0-9a-fA-F]{2})|\\[nrt0"\\]?|[^\\]+/g), ([part, digits]) => {
     if (part === '\\') throw new Error('Invalid escape. Write a byte as \\xNN, and a backslash as \\\\.');
-    return digits ? Uint8Array.of(parseInt(digits, 16)) : encode(part === '\\\\' ? '\\' : part);
+    return digits ? Uint8Array.of(parseInt(digits, 16)) : encode(ESCAPES.get(part) ?? part);
   }));
 }
 

@@ -5,6 +5,7 @@ import { EMPTY } from './bytes.js';
 import { ttlInput } from './expiry.js';
 import { bytesInput, formDialog, labelled } from './forms.js';
 import { elementInputs } from './inputs.js';
+import { keyInput } from './keyinput.js';
 import { make } from './page.js';
 import { callOn, TYPES } from './types.js';
 
@@ -25,14 +26,16 @@ export async function createKey(ns, prefix, may) {
   /** @type {HTMLSelectElement} */
   const kind = make('select', {}, make('option', {}, 'string'), may.canRun('FIRN.SETJSON') && make('option', { value: 'json' }, 'JSON'),
     offered.map(([value, { title }]) => make('option', { value }, title)));
-  const [name, value, ttl] = [bytesInput('Key', prefix), bytesInput('Value', EMPTY, 5), ttlInput('never')];
+  const name = keyInput('Key', prefix);
+  const value = bytesInput('Value', EMPTY, 5);
+  const ttl = ttlInput('never');
   // Each type keeps what was typed for it.
   const elements = new Map([...TYPES.keys()].map((type) => [type, elementInputs(type)]));
   /** @type {HTMLElement} */
   const content = make('div', {}, value.node);
   kind.onchange = () => content.replaceChildren((elements.get(kind.value) ?? value).node);
   const isCreated = await formDialog('New key', [name.node, labelled('Type', kind), content, ttl.node], 'Create', async (send) => {
-    const [key, ms, type] = [name.read(), ttl.read(), TYPES.get(kind.value)];
+    const [key, ms, type] = [name.read().bytes, ttl.read(), TYPES.get(kind.value)];
     const element = elements.get(kind.value);
     if (type && element) {
       if (await callOn(ns, key, send)('EVAL', CREATE, ms ?? '', ...type.add(element.read())) === 'exists') throw new Error(EXISTS);
@@ -43,5 +46,5 @@ export async function createKey(ns, prefix, may) {
       throw error instanceof Refused && error.status === 412 ? new Error(EXISTS) : error;
     });
   });
-  return isCreated ? name.read() : null;
+  return isCreated ? name.read().bytes : null;
 }

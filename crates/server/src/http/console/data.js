@@ -1,20 +1,22 @@
 // Namespaces, keys in order, one value: as it is, to change, to delete.
 
 import { ask, fromBase64, json, keyPath, lines, lookUp, place, Refused, sendCommand } from './api.js';
-import { concat, EMPTY, encode, percentEncode, preview, textOf } from './bytes.js';
+import { compare, concat, EMPTY, encode, percentEncode, textOf } from './bytes.js';
 import { createKey } from './create.js';
 import { hasDrafts, markSaved, mayDiscard } from './drafts.js';
 import { Elements } from './elements.js';
 import { changeTtl } from './expiry.js';
-import { form as editor } from './forms.js';
+import { form as editor, messageOf } from './forms.js';
 import { Glob } from './glob.js';
 import { groupsView } from './groups.js';
+import { encodingHint, encodingInput, encodingNamed } from './keyinput.js';
 import { KeyList } from './keylist.js';
+import { keyOrNull, parseKey } from './keytext.js';
 import { formatLink, parseLink, remember } from './link.js';
 import { button, count, make, note, question, size, until } from './page.js';
 import { Retries } from './retry.js';
 import { describe } from './scan.js';
-import { previewKey, readableKey } from './tuples.js';
+import { escapedKey, isInexactTuple, previewKey, readableKey } from './tuples.js';
 import { DOCUMENT, TYPES } from './types.js';
 import { TEXT_PART_BYTES, Viewer } from './viewer.js';
 import { jsonOf } from './views.js';
@@ -110,7 +112,10 @@ class Pane {
   }
 
   title() {
-    return make('h1', { class: 'key' }, readableKey(this.key));
+    const title = make('h1', { class: 'key' }, readableKey(this.key));
+    if (!isInexactTuple(this.key)) return title;
+    const bytes = make('span', { class: 'key' }, escapedKey(this.key));
+    return make('div', {}, title, make('p', {}, 'This tuple has two spellings. To name this key, write ', bytes));
   }
 
   head(facts) {
@@ -324,6 +329,14 @@ let refocus = -1;
 // Opens the key in the URL without reloading the list. Returns false if more than the key has changed.
 export const followLink = () => Boolean(follow?.());
 
+// A glob reads \xNN too, so it needs no hint if it selects the printed key.
+function searchHint(text, encoding, glob) {
+  const printed = keyOrNull(text, 'tuple');
+  if (printed && glob.isPrefix && compare(printed, glob.prefix) === 0) return '';
+  const hint = encodingHint(text, encoding);
+  return hint && note(hint);
+}
+
 export async function show(main, _, failed, permissions) {
   const may = await permissions;
   const { namespaces } = await json('/v1/ns');
@@ -336,7 +349,8 @@ export async function show(main, _, failed, permissions) {
   const { ns } = link;
   if (!names.includes(ns)) names.unshift(ns);
   if (!main.isConnected) return () => {};
-  const glob = new Glob(link.search);
+  const encoding = encodingInput('Search keys', encodingNamed(link.encoding));
+  const glob = new Glob(link.search, encoding.read());
   const readablePrefixes = may.prefixes('read', ns, glob.prefix);
   const reload = (changes) => {
     if (!mayDiscard()) {
@@ -349,7 +363,18 @@ export async function show(main, _, failed, permissions) {
     refocus = form.contains(document.activeElement) ? [...form.elements].indexOf(document.activeElement) : -1;
     dispatchEvent(new Event('hashchange'));
   };
-  const find = () => reload({ search: search.value, type: type.value, isFlat: view.value === 'list', key: null });
+  const find = () => {
+    try {
+      parseKey(search.value, encoding.read());
+    } catch (error) {
+      search.setCustomValidity(messageOf(error));
+      search.reportValidity();
+      return;
+    }
+    const isFlat = view.value === 'list';
+    reload({ search: search.value, encoding: encoding.read(), type: type.value, isFlat, key: null });
+  };
+  encoding.node.onchange = find;
   const select = (label, options, chosen, onchange, given = {}) => make('select', { 'aria-label': label, onchange, ...given },
     options.map(([value, text]) => make('option', { value, selected: value === chosen }, text)));
   const choose = select('Namespace', names.map((name) => [name, name]), ns, () => reload({ ns: choose.value, search: '', key: null }));
@@ -385,10 +410,12 @@ export async function show(main, _, failed, permissions) {
     live.disabled = true;
     const out = make('div', { class: 'list', style: null });
     changes.hidden = false;
-    changes.replaceChildren(make('h2', {}, 'Live changes', readablePrefixes[0].length > 0 && [' of ', make('span', { class: 'key' }, preview(readablePrefixes[0]), '*')]), out);
+    const watched = make('span', { class: 'key' }, previewKey(readablePrefixes[0]));
+    const scope = readablePrefixes[0].length > 0 && [' of ', watched, '*'];
+    changes.replaceChildren(make('h2', {}, 'Live changes', scope), out);
     try {
       for await (const line of lines(`${place(ns)}/watch?prefix=${percentEncode(readablePrefixes[0])}&keys_only`, stop.signal)) {
-        if (!line.op) continue;
+        if (!line.op || !glob.isBeforeEnd(keyOf(line))) continue;
         const what = line.key === undefined && line.key_b64 === undefined ? '' : previewKey(keyOf(line));
         out.prepend(make('div', { class: 'bar' }, make('span', { class: 'faint' }, new Date().toLocaleTimeString()), make('span', {}, line.op), make('span', { class: 'key' }, what)));
         while (out.children.length > 200) out.lastChild.remove();
@@ -403,9 +430,11 @@ export async function show(main, _, failed, permissions) {
   const form = make('form', { class: 'bar', role: 'search', onsubmit: (event) => {
     event.preventDefault();
     find();
-  } }, choose, make('span', { class: 'wide' }, search), type, view, make('button', {}, 'Find'),
+  } }, choose, make('span', { class: 'wide' }, search), encoding.node, type, view, make('button', {}, 'Find'),
   writable.length > 0 && button('New key', add), readablePrefixes.length === 1 && live);
-  main.replaceChildren(form, make('div', { class: 'two' }, make('div', { class: 'keys' }, list.node, changes), root));
+  form.oninput = () => search.setCustomValidity('');
+  const keys = make('div', { class: 'keys' }, searchHint(link.search, encoding.read(), glob), list.node, changes);
+  main.replaceChildren(form, make('div', { class: 'two' }, keys, root));
   form.elements[refocus]?.focus();
   refocus = -1;
   list.root.load();

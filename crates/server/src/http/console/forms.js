@@ -20,6 +20,23 @@ export const labelled = (label, control, hint) => make('div', { class: 'field' }
   make('label', {}, make('span', {}, label), control), hint && make('small', { class: 'faint' }, hint));
 
 /**
+ * @param {string} label
+ * @param {string} text
+ * @param {number} rows The height. With one row, Enter submits the form.
+ */
+export function textArea(label, text, rows) {
+  /** @type {HTMLTextAreaElement} */
+  const area = make('textarea', { 'aria-label': label, rows, spellcheck: 'false', autocapitalize: 'off' });
+  area.value = text;
+  area.onkeydown = (event) => {
+    if (event.key !== 'Enter' || event.shiftKey || event.isComposing || rows > 1) return;
+    event.preventDefault();
+    area.form?.requestSubmit();
+  };
+  return area;
+}
+
+/**
  * An input for any bytes. Those that are not plain text are edited as \xNN escapes.
  * @param {string} label
  * @param {Uint8Array} bytes
@@ -28,14 +45,7 @@ export const labelled = (label, control, hint) => make('div', { class: 'field' }
  */
 export function bytesInput(label, bytes = EMPTY, rows = 1) {
   const plain = plainText(bytes);
-  /** @type {HTMLTextAreaElement} */
-  const area = make('textarea', { 'aria-label': label, rows, spellcheck: 'false', autocapitalize: 'off' });
-  area.value = plain ?? toEscaped(bytes);
-  area.onkeydown = (event) => {
-    if (event.key !== 'Enter' || event.shiftKey || event.isComposing || rows > 1) return;
-    event.preventDefault();
-    area.form?.requestSubmit();
-  };
+  const area = textArea(label, plain ?? toEscaped(bytes), rows);
   /** @type {HTMLInputElement} */
   const escapes = make('input', { type: 'checkbox', checked: plain === null, 'aria-label': `\\xNN escapes in ${label}` });
   const read = () => (escapes.checked ? fromEscaped(area.value) : encode(area.value));

@@ -1,6 +1,8 @@
 // Search patterns: the globs of Redis, with \xNN for any byte. A pattern without wildcards is a prefix.
+// So is a printed key, which has no wildcards.
 
-import { concat, encode } from './bytes.js';
+import { compare, concat, encode } from './bytes.js';
+import { parseKey } from './keytext.js';
 
 /** @typedef {number | '*' | ((byte: number) => boolean)} Token A literal byte, a star, or a test of one byte. */
 
@@ -48,11 +50,21 @@ function tokenize(pattern) {
   return tokens;
 }
 
+/** @type {(text: string) => Uint8Array} */
+const typedPattern = (text) => concat(Array.from(text.matchAll(/\\x([0-9a-fA-F]{2})|\\.?|[^\\]+/gsu),
+  ([part, digits]) => (digits ? Uint8Array.from(quote(parseInt(digits, 16))) : encode(part))));
+
 export class Glob {
-  /** @param {string} text What the user typed. */
-  constructor(text) {
-    const typed = concat(Array.from(text.matchAll(/\\x([0-9a-fA-F]{2})|\\.?|[^\\]+/gsu),
-      ([part, digits]) => (digits ? Uint8Array.from(quote(parseInt(digits, 16))) : encode(part))));
+  /**
+   * Throws if a printed key is malformed.
+   * @param {string} text What the user typed.
+   * @param {import('./keytext.js').Encoding} encoding
+   */
+  constructor(text, encoding = 'text') {
+    const key = parseKey(text, encoding);
+    const typed = encoding === 'text' ? typedPattern(text) : prefixPattern(key.bytes);
+    /** The keys of a tuple come before these bytes. `pattern` and `matches` do not check that. */
+    this.end = key.end;
     /** @type {Token[]} */
     this.tokens = tokenize(typed);
     if (!this.tokens.some((token) => typeof token !== 'number')) this.tokens.push('*');
@@ -64,6 +76,9 @@ export class Glob {
     /** The argument for MATCH. */
     this.pattern = this.isPrefix ? prefixPattern(this.prefix) : typed;
   }
+
+  /** @type {(key: Uint8Array) => boolean} */
+  isBeforeEnd = (key) => !this.end || compare(key, this.end) < 0;
 
   /**
    * Backtracks only to the last star, so the cost is at most the product of both lengths.

@@ -5,6 +5,7 @@ import { bytesOf, compare, preview } from './bytes.js';
 import { labelled, messageOf } from './forms.js';
 import { formatLink, parametersOf, remember, withParameters } from './link.js';
 import { count, make, note, table } from './page.js';
+import { previewKey } from './tuples.js';
 
 const SHOWN_HITS = 20;
 
@@ -37,7 +38,7 @@ const indexRow = (info) => [
 function hitRow(ns, { id, extra_attributes: fields }) {
   const pairs = Array.isArray(fields) ? fields : Object.entries(fields);
   return [
-    make('a', { href: formatLink({ ns, key: bytesOf(id) }) }, shown(id)),
+    make('a', { href: formatLink({ ns, key: bytesOf(id) }) }, previewKey(bytesOf(id))),
     pairs.map(([name, value]) => `${shown(name)}: ${shown(value)}`).join(', '),
   ];
 }

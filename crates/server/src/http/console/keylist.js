@@ -1,12 +1,11 @@
 // The key list: a tree or a flat list that loads as it is scrolled, with each key's type, TTL and size.
 
 import { base64 } from './api.js';
-import { preview } from './bytes.js';
 import { shortTtl } from './expiry.js';
 import { messageOf } from './forms.js';
 import { button, count, make, size } from './page.js';
 import { describe, listing, searching, STEP_KEYS } from './scan.js';
-import { tuplePreview } from './tuples.js';
+import { bytesPreview, tuplePreview } from './tuples.js';
 import { DOCUMENT } from './types.js';
 
 /** @typedef {import('./scan.js').Row} Row */
@@ -107,7 +106,7 @@ export class KeyList {
     this.tabStop = null;
     const prefixes = may.prefixes('read', ns, glob.prefix);
     const source = glob.isPrefix && !type
-      ? listing(ns, prefixes, isFlat ? null : glob.prefix.length)
+      ? listing(ns, prefixes, isFlat ? null : glob.prefix.length, glob.end)
       : searching(ns, prefixes, glob, type);
     const empty = search || type ? 'No keys match.' : 'No keys.';
     this.root = new Branch(this, source, 0, prefixes.length ? empty : 'You have no permission to read these keys.');
@@ -149,10 +148,12 @@ export class KeyList {
    */
   render(rows, hiddenBytes) {
     const nodes = rows.map(({ name, folder }) => {
-      const tuple = tuplePreview(name, { isPrefix: Boolean(folder) });
-      const label = cell('name key', tuple ?? preview(name.length > hiddenBytes ? name.subarray(hiddenBytes) : name));
+      const tuple = tuplePreview(name);
+      const rest = name.length > hiddenBytes ? name.subarray(hiddenBytes) : name;
+      const label = cell(tuple ? 'name key tuple' : 'name key', tuple ?? bytesPreview(rest));
+      const title = tuple ?? bytesPreview(name);
       /** @type {HTMLElement} */
-      const row = make('button', { type: 'button', class: 'row', tabindex: '-1', title: tuple ?? preview(name) }, label);
+      const row = make('button', { type: 'button', class: 'row', tabindex: '-1', title }, label);
       if (folder) {
         row.append(cell('size', `${folder.keys}${folder.isExact ? '' : '+'} keys`));
         row.setAttribute('aria-expanded', 'false');

@@ -1,5 +1,5 @@
-// The URLs of pages. That of the data page is #/data/NAMESPACE/SEARCH?type=TYPE&view=list&key=KEY.
-// Every part is optional.
+// The URLs of pages. That of the data page is
+// #/data/NAMESPACE/SEARCH?encoding=ENCODING&type=TYPE&view=list&key=KEY. Every part is optional.
 
 import { encode, percentDecode, percentEncode } from './bytes.js';
 
@@ -7,6 +7,7 @@ import { encode, percentDecode, percentEncode } from './bytes.js';
  * @typedef {object} Link
  * @property {string} ns
  * @property {string} [search]
+ * @property {string} [encoding] That of the search.
  * @property {string} [type]
  * @property {boolean} [isFlat] Whether keys are shown as a list instead of a tree.
  * @property {Uint8Array | null} [key]
@@ -53,6 +54,7 @@ export function parseLink(hash) {
   return {
     ns: decode(ns),
     search: decode(search),
+    encoding: parameters.text('encoding'),
     type: parameters.text('type'),
     isFlat: parameters.text('view') === 'list',
     key: parameters.bytes('key') ?? null,
@@ -60,7 +62,7 @@ export function parseLink(hash) {
 }
 
 /** @type {(link: Link) => string} */
-export function formatLink({ ns, search = '', type, isFlat, key }) {
+export function formatLink({ ns, search = '', encoding, type, isFlat, key }) {
   const path = `#/data/${percentEncode(encode(ns))}/${percentEncode(encode(search))}`;
-  return withParameters(path, { type, view: isFlat && 'list', key });
+  return withParameters(path, { encoding: encoding !== 'text' && encoding, type, view: isFlat && 'list', key });
 }

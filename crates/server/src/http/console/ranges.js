@@ -1,9 +1,9 @@
 // The key ranges of one namespace of a sharded store: a strip in key order, and a table. A range shows its owner as a
 // number, and as a colour.
 
-import { compare, EMPTY, percentDecode, readable } from './bytes.js';
+import { compare, EMPTY, percentDecode } from './bytes.js';
 import { count, make, size, table } from './page.js';
-import { tuplePreview } from './tuples.js';
+import { previewKey } from './tuples.js';
 
 /**
  * @typedef {{ namespace: string, start: string, end: string | null }} Bounds Keys are percent-encoded.
@@ -18,8 +18,7 @@ const SHOWN_KEY_BYTES = 60;
 export const spanOf = ({ start, end }) => ({ start: percentDecode(start), end: end === null ? null : percentDecode(end) });
 
 /** @type {(key: Uint8Array) => string} */
-const keyText = (key) => tuplePreview(key)
-  ?? (key.length > SHOWN_KEY_BYTES ? `${readable(key.subarray(0, SHOWN_KEY_BYTES), true)}\u2026` : readable(key));
+const keyText = (key) => previewKey(key, SHOWN_KEY_BYTES);
 
 /** @type {(key: Uint8Array | null, otherwise: string) => HTMLElement} */
 export const bound = (key, otherwise) => (key?.length ? make('span', { class: 'key' }, keyText(key)) : make('span', { class: 'faint' }, otherwise));

@@ -26,12 +26,16 @@ const SEPARATORS = [':', '/'].map((separator) => separator.charCodeAt(0));
  * @param {string} ns
  * @param {Uint8Array[]} prefixes
  * @param {Uint8Array} start
+ * @param {Uint8Array | null} limit All keys come before it.
  */
-async function readKeys(ns, prefixes, start) {
+async function readKeys(ns, prefixes, start, limit) {
   /** @type {Uint8Array[]} */
   const keys = [];
   for (const prefix of prefixes) {
-    const [from, end] = [compare(start, prefix) > 0 ? start : prefix, prefixEnd(prefix)];
+    const from = compare(start, prefix) > 0 ? start : prefix;
+    /** @type {Uint8Array | null} */
+    let end = prefixEnd(prefix);
+    if (limit && (!end || compare(limit, end) < 0)) end = limit;
     if (end && compare(from, end) >= 0) continue;
     const bounds = `key_enc=base64url&start=${base64url(from)}${end ? `&end=${base64url(end)}` : ''}`;
     /** @type {{ entries: { key_b64: string }[], next_cursor?: string }} */
@@ -65,13 +69,14 @@ function folderOf(key, depth) {
  * @param {string} ns
  * @param {Uint8Array[]} prefixes
  * @param {number | null} depth
+ * @param {Uint8Array | null} limit All keys come before it.
  * @returns {Source}
  */
-export function listing(ns, prefixes, depth) {
+export function listing(ns, prefixes, depth, limit = null) {
   /** @type {Uint8Array} */
   let start = new Uint8Array();
   return async () => {
-    const { keys, hasMore } = await readKeys(ns, prefixes, start);
+    const { keys, hasMore } = await readKeys(ns, prefixes, start, limit);
     /** @type {{ prefix: Uint8Array | null, keys: Uint8Array[] }[]} */
     const groups = [];
     for (const key of keys) {
@@ -121,7 +126,7 @@ export function searching(ns, prefixes, glob, type) {
       const pattern = isNarrower ? prefixPattern(remaining[0]) : glob.pattern;
       /** @type {[string, import('./bytes.js').Scalar[]]} */
       const [next, keys] = await command(ns, 'SCAN', cursor, 'MATCH', pattern, 'COUNT', step, ...(type ? ['TYPE', type] : []));
-      found = keys.map(bytesOf).filter((key) => !isNarrower || glob.matches(key));
+      found = keys.map(bytesOf).filter(glob.isBeforeEnd).filter((key) => !isNarrower || glob.matches(key));
       cursor = next;
       if (cursor === '0') remaining.shift();
       else examined += step;

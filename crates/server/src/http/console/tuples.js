@@ -1,28 +1,15 @@
 // Shows keys that are tuples, in the encoding of FoundationDB's tuple layer, as `("order", 9, b"\xff", 1.5)`.
 //
 // Nothing marks a key as a tuple, and some text is also a valid tuple: `&` is `(false,)`. So visible text stays text,
-// and any other key is shown as a tuple if all of it decodes.
+// and any other key is shown as a tuple if its elements tell its bytes. `keytext.js` reads what is shown.
 
-import { hex, plainText, preview, readable, textOf, toEscaped } from './bytes.js';
+import { compare, hex, plainText, PREVIEW_BYTES, readable, textOf, toEscaped } from './bytes.js';
+import { keyOrNull, MIN_LONG_MAGNITUDE } from './keytext.js';
+import {
+  ALL_BITS, BYTES, DOUBLE, ESCAPE, FALSE, FLOAT, LONG_NEGATIVE, LONG_POSITIVE, MOST_DEPTH, NESTED, NULL, SIGN_BIT, TEXT,
+  TRUE, UUID, UUID_BYTES, ZERO,
+} from './tuplecodes.js';
 
-const NULL = 0x00;
-const BYTES = 0x01;
-const TEXT = 0x02;
-const NESTED = 0x05;
-const LONG_NEGATIVE = 0x0b;
-const ZERO = 0x14;
-const LONG_POSITIVE = 0x1d;
-const FLOAT = 0x20;
-const DOUBLE = 0x21;
-const FALSE = 0x26;
-const TRUE = 0x27;
-const UUID = 0x30;
-/** After a zero byte, it says that the zero is content and not the end. */
-const ESCAPE = 0xff;
-const ALL_BITS = 0xff;
-const SIGN_BIT = 0x80;
-const UUID_BYTES = 16;
-const MOST_DEPTH = 100;
 const PREVIEW_CHARACTERS = 300;
 
 class NotATuple extends Error {}
@@ -158,28 +145,63 @@ export function elementsOf(key) {
 }
 
 /**
- * Returns null if the key is not shown as a tuple.
+ * The tuple that `parseKey` reads as this very key. Returns null if there is none, as for a float of 32 bits.
  * @param {Uint8Array} key
- * @param {{ isPrefix?: boolean }} options A prefix gets an ellipsis as its last element.
  */
-function tupleText(key, { isPrefix = false } = {}) {
-  const texts = elementsOf(key)?.map(({ text }) => text);
-  if (!texts) return null;
-  return parenthesize(isPrefix ? [...texts, '\u2026'] : texts);
+export function exactTupleText(key) {
+  const elements = elementsOf(key);
+  if (!elements) return null;
+  const tuple = parenthesize(elements.map(({ text }) => text));
+  const bytes = keyOrNull(tuple, 'tuple');
+  return bytes && compare(bytes, key) === 0 ? tuple : null;
 }
+
+/**
+ * Returns null if the key is not shown as a tuple. Libraries write 2^64 - 1 in two ways, and both are shown.
+ * @param {Uint8Array} key
+ */
+function tupleText(key) {
+  const texts = elementsOf(key)?.map(({ text }) => text);
+  const hasTwoSpellings = texts?.some((text) => text.includes(String(MIN_LONG_MAGNITUDE)));
+  return texts && hasTwoSpellings ? parenthesize(texts) : exactTupleText(key);
+}
+
+/** @type {(key: Uint8Array) => boolean} Whether the key is shown as a tuple that is read as other bytes. */
+export const isInexactTuple = (key) => tupleText(key) !== exactTupleText(key);
 
 /**
  * Like `tupleText`, but of limited length.
  * @param {Uint8Array} key
- * @param {{ isPrefix?: boolean }} options
  */
-export function tuplePreview(key, options = {}) {
-  const text = tupleText(key, options);
+export function tuplePreview(key) {
+  const text = tupleText(key);
   return text && text.length > PREVIEW_CHARACTERS ? `${text.slice(0, PREVIEW_CHARACTERS)}\u2026` : text;
 }
 
-/** @type {(key: Uint8Array) => string} */
-export const readableKey = (key) => tupleText(key) ?? readable(key);
+/**
+ * A leading parenthesis would start a tuple, and a trailing space would not be seen, so they are escaped too.
+ * @type {(key: Uint8Array) => string}
+ */
+export const escapedKey = (key) => toEscaped(key).replace(/^\(/, '\\x28').replace(/ $/, '\\x20');
+
+/** @type {(key: Uint8Array) => boolean} Whether the key can be shown without escapes. */
+function isLine(key) {
+  const text = plainText(key);
+  return text !== null && !/[\n\t]/.test(text);
+}
 
 /** @type {(key: Uint8Array) => string} */
-export const previewKey = (key) => tuplePreview(key) ?? preview(key);
+export const readableKey = (key) => tupleText(key) ?? (isLine(key) ? readable(key) : escapedKey(key));
+
+/**
+ * Shows a key as text or with escapes. The latter is shortened with an invalid escape, so it is not read as a key.
+ * @type {(key: Uint8Array, mostBytes?: number) => string}
+ */
+export function bytesPreview(key, mostBytes = PREVIEW_BYTES) {
+  if (key.length <= mostBytes) return isLine(key) ? readable(key) : escapedKey(key);
+  const start = key.subarray(0, mostBytes);
+  return isLine(key) ? `${readable(start, true)}\u2026` : `${escapedKey(start)}\\\u2026`;
+}
+
+/** @type {(key: Uint8Array, mostBytes?: number) => string} */
+export const previewKey = (key, mostBytes) => tuplePreview(key) ?? bytesPreview(key, mostBytes);

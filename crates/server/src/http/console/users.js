@@ -2,6 +2,7 @@
 
 import { ask, json, user as signedIn } from './api.js';
 import { formDialog, labelled } from './forms.js';
+import { grantsInput } from './grants.js';
 import { button, make, note, table } from './page.js';
 
 /**
@@ -20,7 +21,6 @@ import { button, make, note, table } from './page.js';
  * @typedef {Map<string, string[]>} Roles The permissions of each role.
  */
 
-const GRANTS_HINT = 'One per line: read, write or admin, optionally followed by :NAMESPACE or :NAMESPACE/PREFIX.';
 const NO_LISTS = { tokens: [], roles: [], grants: [], keys: [], commands: [], channels: [] };
 
 /** @type {() => Promise<User[]>} */
@@ -70,7 +70,7 @@ function editUser(roles, old) {
   const [enabled, nopass] = [checkbox('Enabled', old?.enabled ?? true), checkbox('Needs no password', old?.nopass ?? false)];
   const boxes = [...roles.keys()].map((role) => ({ role, ...checkbox(role, old?.roles.includes(role) ?? false) }));
   const hasRules = old && old.keys.length + old.commands.length > 0;
-  const grants = linesInput('Permissions', old?.grants ?? [], GRANTS_HINT + (hasRules ? ' A change also removes the ACL rules of this user.' : ''));
+  const grants = grantsInput(old?.grants ?? [], hasRules ? 'A change also removes the ACL rules of this user.' : '');
   const channels = linesInput('Channels', old?.channels ?? [], 'One pub/sub channel pattern per line.');
   return formDialog(old ? `Edit user ${old.name}` : 'New user', [
     !old && labelled('Name', name),
@@ -97,7 +97,8 @@ function editUser(roles, old) {
 
 /** @type {(old?: [string, string[]]) => Promise<boolean>} */
 function editRole(old) {
-  const [name, grants] = [nameInput(), linesInput('Permissions', old?.[1] ?? [], GRANTS_HINT)];
+  const name = nameInput();
+  const grants = grantsInput(old?.[1] ?? []);
   return formDialog(old ? `Edit role ${old[0]}` : 'New role', [!old && labelled('Name', name), grants.node], 'Save', async () => {
     const role = old?.[0] ?? name.value.trim();
     if (!isSame(old?.[1], (await readRoles()).get(role))) throw outdated('role', !old);
