@@ -51,6 +51,7 @@ mod error;
 mod first_request;
 mod http1_memory;
 mod http2_memory;
+mod inline_service;
 pub mod join;
 mod new_node;
 mod node;

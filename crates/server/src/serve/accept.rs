@@ -33,6 +33,7 @@ use crate::serve::beyond_limit::{BeyondLimit, IDLE_TIMEOUT};
 use crate::serve::first_request;
 use crate::serve::http1_memory::{detect_protocol, serve_http1};
 use crate::serve::http2_memory::{Http2Memory, OpenConnections};
+use crate::serve::inline_service::InlineService;
 use crate::serve::raft_first::RaftFirst;
 
 /// Which threads serve HTTP connections.
@@ -259,38 +260,41 @@ async fn serve_connection(
             let shared_activity = Arc::clone(&activity);
             let session = Arc::new(Session::default());
             let legacy = builders.legacy;
-            let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-                let handler = Arc::clone(&handler);
-                let activity = Arc::clone(&shared_activity);
-                let dialect_handler = dialect_handler
-                    .clone()
-                    .or_else(|| legacy_handler(legacy.as_ref(), request.uri()));
-                let session = Arc::clone(&session);
-                let beyond_limit = beyond_limit.clone();
-                let (parts, body) = request.into_parts();
-                async move {
-                    if let Some(beyond_limit) = beyond_limit
-                        && let Some(refusal) = beyond_limit.refusal_of(parts.uri.path())
-                    {
-                        return Ok(refusal);
-                    }
-                    let connection = Arc::clone(&activity);
-                    let reply = match dialect_handler {
-                        None => handler.handle(&parts, body, activity).await,
-                        Some(dialect_handler) => {
-                            let request = http::Request::from_parts(parts, body);
-                            dialect_handler
-                                .handle(&handler, request, activity, &session)
-                                .await
+            let service = InlineService(
+                #[inline(always)]
+                move |request: http::Request<hyper::body::Incoming>| {
+                    let handler = Arc::clone(&handler);
+                    let activity = Arc::clone(&shared_activity);
+                    let dialect_handler = dialect_handler
+                        .clone()
+                        .or_else(|| legacy_handler(legacy.as_ref(), request.uri()));
+                    let session = Arc::clone(&session);
+                    let beyond_limit = beyond_limit.clone();
+                    let (parts, body) = request.into_parts();
+                    async move {
+                        if let Some(beyond_limit) = beyond_limit
+                            && let Some(refusal) = beyond_limit.refusal_of(parts.uri.path())
+                        {
+                            return Ok(refusal);
                         }
-                    };
-                    if let Some(client) = reply.extensions().get::<WatchClient>() {
-                        connection.watch_started();
-                        client.attach(Arc::<Activity>::downgrade(&connection), timeouts.write);
+                        let connection = Arc::clone(&activity);
+                        let reply = match dialect_handler {
+                            None => handler.handle(&parts, body, activity).await,
+                            Some(dialect_handler) => {
+                                let request = http::Request::from_parts(parts, body);
+                                dialect_handler
+                                    .handle(&handler, request, activity, &session)
+                                    .await
+                            }
+                        };
+                        if let Some(client) = reply.extensions().get::<WatchClient>() {
+                            connection.watch_started();
+                            client.attach(Arc::<Activity>::downgrade(&connection), timeouts.write);
+                        }
+                        Ok::<_, std::convert::Infallible>(reply)
                     }
-                    Ok::<_, std::convert::Infallible>(reply)
-                }
-            });
+                },
+            );
             serve_http1(
                 &builders.http1,
                 io,
@@ -366,7 +370,8 @@ async fn serve_http2(
         let activity = Arc::clone(&shared_activity);
         let replies = Arc::clone(&request_replies);
         let beyond_limit = beyond_limit.clone();
-        async move {
+        // Boxed, because hyper passes this large future on by value several times.
+        Box::pin(async move {
             let method = request.method().clone();
             if let Some(beyond_limit) = beyond_limit
                 && let Some(refusal) = beyond_limit.refusal_of(request.uri().path())
@@ -391,7 +396,7 @@ async fn serve_http2(
                 connection.watch_started();
             }
             Ok::<_, std::convert::Infallible>(replies.adopt(&method, reply))
-        }
+        })
     });
     let mut streams = http2::Running::default();
     let builder = http2::builder(&builders.config, streams.executor());
