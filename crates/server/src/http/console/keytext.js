@@ -11,8 +11,8 @@ import {
 /** @typedef {'text' | 'escaped' | 'tuple'} Encoding */
 /** @typedef {{ bytes: Uint8Array, end: Uint8Array | null }} Key As a prefix, a tuple selects only keys before `end`. */
 
-/** The clients write an integer of this magnitude or more in the long form. */
-export const MIN_LONG_MAGNITUDE = 2n ** 64n - 1n;
+/** An integer of a larger magnitude has the long form. */
+export const MAX_SHORT_MAGNITUDE = 2n ** 64n - 1n;
 const INTEGER_BITS = 128;
 const NAN_BITS = 0x7ff8n << 48n;
 const WORDS = new Map([['null', NULL], ['false', FALSE], ['true', TRUE]]);
@@ -35,7 +35,7 @@ function packInteger(value) {
   const magnitude = value < 0 ? -value : value;
   const digits = magnitude.toString(16);
   const bytes = fromHex(digits.length % 2 ? `0${digits}` : digits);
-  if (magnitude < MIN_LONG_MAGNITUDE) {
+  if (magnitude <= MAX_SHORT_MAGNITUDE) {
     return value < 0 ? [ZERO - bytes.length, ...invert(bytes)] : [ZERO + bytes.length, ...bytes];
   }
   return value < 0 ? [LONG_NEGATIVE, ...invert([bytes.length, ...bytes])] : [LONG_POSITIVE, bytes.length, ...bytes];

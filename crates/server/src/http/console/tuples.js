@@ -4,7 +4,7 @@
 // and any other key is shown as a tuple if its elements tell its bytes. `keytext.js` reads what is shown.
 
 import { compare, hex, plainText, PREVIEW_BYTES, readable, textOf, toEscaped } from './bytes.js';
-import { keyOrNull, MIN_LONG_MAGNITUDE } from './keytext.js';
+import { keyOrNull, MAX_SHORT_MAGNITUDE } from './keytext.js';
 import {
   ALL_BITS, BYTES, DOUBLE, ESCAPE, FALSE, FLOAT, LONG_NEGATIVE, LONG_POSITIVE, MOST_DEPTH, NESTED, NULL, SIGN_BIT, TEXT,
   TRUE, UUID, UUID_BYTES, ZERO,
@@ -162,7 +162,7 @@ export function exactTupleText(key) {
  */
 function tupleText(key) {
   const texts = elementsOf(key)?.map(({ text }) => text);
-  const hasTwoSpellings = texts?.some((text) => text.includes(String(MIN_LONG_MAGNITUDE)));
+  const hasTwoSpellings = texts?.some((text) => text.includes(String(MAX_SHORT_MAGNITUDE)));
   return texts && hasTwoSpellings ? parenthesize(texts) : exactTupleText(key);
 }
 
