@@ -370,8 +370,10 @@ async fn serve_http2(
         let activity = Arc::clone(&shared_activity);
         let replies = Arc::clone(&request_replies);
         let beyond_limit = beyond_limit.clone();
-        // Boxed, because hyper passes this large future on by value several times.
-        Box::pin(async move {
+        // Boxed, because hyper passes this large future on by value several times. The box is allocated first, so
+        // that the future is built in it instead of being copied.
+        let memory = Box::new_uninit();
+        let answer = async move {
             let method = request.method().clone();
             if let Some(beyond_limit) = beyond_limit
                 && let Some(refusal) = beyond_limit.refusal_of(request.uri().path())
@@ -396,7 +398,8 @@ async fn serve_http2(
                 connection.watch_started();
             }
             Ok::<_, std::convert::Infallible>(replies.adopt(&method, reply))
-        })
+        };
+        Box::into_pin(Box::write(memory, answer))
     });
     let mut streams = http2::Running::default();
     let builder = http2::builder(&builders.config, streams.executor());
