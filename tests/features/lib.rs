@@ -9,4 +9,4 @@
 //! `cargo xtask check` fails if a feature is missing here.
 
 // Cargo warns of a dependency that no code names.
-use {idna_adapter as _, regex as _, serde as _, tokio as _};
+use {idna_adapter as _, once_cell as _, regex as _, serde as _, tokio as _};

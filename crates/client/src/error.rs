@@ -119,7 +119,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// Picks the nearest kind. [`io::Error::downcast`] returns the original.
+/// Picks the nearest kind. `io::Error::downcast` returns the original.
 ///
 /// ```
 /// let error = std::io::Error::from(firn_client::Client::connect("not an address").unwrap_err());

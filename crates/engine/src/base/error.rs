@@ -306,7 +306,7 @@ impl From<firn_io::Error> for Error {
     }
 }
 
-/// Converts to the closest `io::ErrorKind`. [`io::Error::downcast`] recovers the original error.
+/// Converts to the closest `io::ErrorKind`. `io::Error::downcast` recovers the original error.
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         let kind = match &error {
