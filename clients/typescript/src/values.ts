@@ -10,8 +10,6 @@ const CHUNK_BYTES = 8192;
 const LONGEST_SHORT_BASE64 = 84;
 const PRINTABLE_ASCII = /^[ -~]*$/;
 const INTEGER = /^-?\d+$/;
-/** 2^53 has 16 digits. A text without so many in a row needs no reviver, which makes parsing several times slower. */
-const MANY_DIGITS = /\d{16}/;
 
 /** A value that is stored as a JSON document. A `bigint` in it becomes an integer. */
 export class Json {
@@ -33,6 +31,19 @@ function writeNumber(_name: string, value: unknown): unknown {
 function readNumber(_name: string, value: unknown, { source = '' }: { source?: string } = {}): unknown {
   const isRounded = typeof value === 'number' && !Number.isSafeInteger(value) && INTEGER.test(source);
   return isRounded ? BigInt(source) : value;
+}
+
+/** Whether a parsed document has a number beyond the safe integers. It may be nested too deeply for recursion. */
+function hasLargeNumber(document: unknown): boolean {
+  const containers: object[] = [[document]];
+  for (let container = containers.pop(); container; container = containers.pop()) {
+    const values: unknown[] = Array.isArray(container) ? container : Object.values(container);
+    for (const value of values) {
+      if (typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER) return true;
+      if (typeof value === 'object' && value !== null) containers.push(value);
+    }
+  }
+  return false;
 }
 
 export type Key = string | Uint8Array;
@@ -84,7 +95,9 @@ export class Entry {
   /** An integer becomes a `number` if it is a safe one, and otherwise a `bigint`. `T` is not checked. */
   json<T = unknown>(): T {
     const text = this.text();
-    return JSON.parse(text, MANY_DIGITS.test(text) ? readNumber : undefined) as T;
+    const document: unknown = JSON.parse(text);
+    // A reviver makes parsing several times slower.
+    return (hasLargeNumber(document) ? JSON.parse(text, readNumber) : document) as T;
   }
 }
 

@@ -130,3 +130,12 @@ test('a transaction that changes one field keeps the large integers of the other
   assert.equal(new Json({ id, ids, text }).text, `{${members}}`);
   assert.deepEqual([ratio, large, visits], [0.12345678901234566, 1e21, 2]);
 });
+
+test('json() needs no slow reviver for long fractions, or for digits in strings', async (context) => {
+  const document = { score: 0.1 + 0.2, id: '1234567890123456789', microseconds: [1736000000000000], none: null };
+  await db.put('document', new Json(document));
+  const entry = await db.get('document');
+  const { mock } = context.mock.method(JSON, 'parse');
+  assert.deepEqual(entry.json(), document);
+  assert.deepEqual(mock.calls.map((call) => call.arguments[1]), [undefined]);
+});
