@@ -96,7 +96,7 @@ export class Retries {
       hasBadCertificate: hasBadCertificate(error),
       isOfOneOp,
       isGatewayRefusal: error.gatewayDelayMs !== undefined,
-      retryAfterMs: error.gatewayDelayMs ?? error.problem?.retry_after_ms ?? 0,
+      retryAfterMs: retryAfterMs(error, timeLeftMs),
       durationMs: attempt.sent.elapsedMs(),
       nowMs: performance.now(),
       timeLeftMs,
@@ -117,4 +117,11 @@ export class Retries {
     }
     return decision;
   }
+}
+
+function retryAfterMs({ code, gatewayDelayMs, problem }: FirnError, timeLeftMs: number): number {
+  if (gatewayDelayMs === undefined) return problem?.retry_after_ms ?? 0;
+  // A gateway only guesses how long an outage lasts, so its 503 must not end a call that has time left.
+  if (code === 'no_response' && gatewayDelayMs > timeLeftMs / 2) return 0;
+  return gatewayDelayMs;
 }

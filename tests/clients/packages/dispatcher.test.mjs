@@ -304,6 +304,16 @@ for (const [name, refuse] of Object.entries(REFUSALS)) {
   });
 }
 
+test('a call outlasts an outage that a gateway overestimates', async (context) => {
+  const store = busyStore(context);
+  const calls = putAll(store.db, 'ab');
+  (await store.takeOne()).reply('<html>', 503, { 'retry-after': '3600' });
+  await store.pass(100);
+  (await store.takeOne()).answerAll();
+  await settle();
+  assert.deepEqual(calls.map(({ value }) => value), [1, 1]);
+});
+
 const GATEWAY_REFUSALS = {
   '429': ['Too Many Requests', 429],
   '429 with a code of its own': [{ code: 'throttled', detail: '' }, 429],

@@ -402,10 +402,15 @@ class Independence(MockCase):
         await asyncio.gather(*calls)
 
     async def test_a_call_ends_if_a_gateway_asks_for_more_time_than_it_has(self):
-        for status, code in [(429, "rate_limited"), (503, "outcome_unknown")]:
-            (call,) = self.puts("a")
-            (await self.store.next()).refuse_as_gateway(status, retry_after=3600)
-            self.assertEqual(await code_of(call), code)
+        (call,) = self.puts("a")
+        (await self.store.next()).refuse_as_gateway(429, retry_after=3600)
+        self.assertEqual(await code_of(call), "rate_limited")
+
+    async def test_a_call_outlasts_an_outage_that_a_gateway_overestimates(self):
+        (call,) = self.puts("a")
+        (await self.store.next()).refuse_as_gateway(503, retry_after=3600)
+        (await self.store.next()).succeed()
+        await call
 
     async def test_only_a_random_key_is_left_out_after_a_refusal(self):
         _, own = self.start(self.db.delete("a"), self.db.delete("b", idempotency_key="mine&%"))

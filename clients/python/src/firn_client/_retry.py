@@ -154,7 +154,7 @@ class Retries:
             has_bad_certificate=isinstance(error.__cause__, ssl.SSLCertVerificationError),
             is_of_one_op=failure.is_of_one_op,
             is_gateway_refusal=error._gateway_delay is not None,
-            retry_after=error._gateway_delay or error.problem.get("retry_after_ms", 0) / 1000,
+            retry_after=self._retry_after(error),
             duration=now - attempt.age.started_at,
             now=now,
             time_left=self._deadline.time_left(),
@@ -163,6 +163,14 @@ class Retries:
             has_had_reply=self._route.has_had_reply,
             random=attempt.random,
         )
+
+    def _retry_after(self, error: FirnError) -> float:
+        if error._gateway_delay is None:
+            return float(error.problem.get("retry_after_ms", 0)) / 1000
+        # A gateway only guesses how long an outage lasts, so its 503 must not end a call that has time left.
+        if error.code == "no_response" and error._gateway_delay > self._deadline.time_left() / 2:
+            return 0.0
+        return error._gateway_delay
 
     def _token_wait(self, attempt: Attempt) -> float:
         if not self._uses_budget:
