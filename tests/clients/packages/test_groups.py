@@ -52,7 +52,7 @@ for work in [write, read]:
 GEVENT_WITH_REAL_THREADS_PROGRAM = """
 import gevent.monkey
 gevent.monkey.patch_all(thread=False, select=False)
-import gevent.event, gevent.pywsgi, math, os, threading
+import gc, gevent.event, gevent.pywsgi, math, os, threading
 from firn_client import Client
 
 def answer(environment, respond):
@@ -84,6 +84,17 @@ thread = threading.Thread(target=lambda: versions.extend(db.put("e", "") for _ i
 thread.start()
 thread.join()
 assert len(versions) == 20
+
+# The threads of the client leave no files open.
+def count_files_after_a_bulk_write():
+    with db.bulk_writer() as writer:
+        writer.put("f", "")
+    while any(thread.name == "firn-client" for thread in threading.enumerate()):
+        gevent.sleep(0.05)
+    gc.collect()
+    return len(os.listdir("/dev/fd"))
+
+assert count_files_after_a_bulk_write() >= count_files_after_a_bulk_write()
 """
 
 

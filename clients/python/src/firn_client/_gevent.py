@@ -28,6 +28,11 @@ def has_hub_per_thread() -> bool:
     return is_patched is not None and is_patched("socket") and not is_patched("threading")
 
 
+def destroy_hub() -> None:
+    """For a thread that is about to end. gevent would keep the files of its hub open for ever."""
+    importlib.import_module("gevent").get_hub().destroy(destroy_loop=True)
+
+
 def prepare_for_exit() -> None:
     """gevent's resolver imports its pool of threads at the first connection, which fails once Python is exiting."""
     if "gevent.monkey" in sys.modules:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from ._fork import hide_from_children, this_process
-from ._gevent import Hub, has_hub_per_thread
+from ._gevent import Hub, destroy_hub, has_hub_per_thread
 from ._streams import AsyncStream, BlockingStream
 from ._wakeups import BlockingWakeup
 
@@ -31,6 +31,8 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
 def _run_in_background(work: Coroutine[Any, Any, None]) -> None:
     process = this_process()
     run_blocking(work)
+    if has_hub_per_thread():
+        destroy_hub()
     # Under gevent, a thread survives a fork. `threading` has forgotten it by then, and would print a traceback when it
     # ends. So it sleeps until the child exits.
     while process != this_process():
@@ -232,7 +234,7 @@ class BlockingIo:
         threading.Thread(target=_run_in_background, args=[work], name="firn-client", daemon=True).start()
 
     def spawn_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> threading.Timer:
-        timer = threading.Timer(seconds, lambda: run_blocking(work()))
+        timer = threading.Timer(seconds, lambda: _run_in_background(work()))
         timer.daemon = True
         # No thread starts while the interpreter exits.
         with suppress(RuntimeError):
