@@ -56,7 +56,31 @@ async def main():
             await writer.put(str(number), "")
 asyncio.run(main())
 """,
+    "blocking, in a child of multiprocessing": """
+import multiprocessing
+def main():
+    global writer
+    writer = Client("{address}").bulk_writer()
+    for number in range(2500):
+        writer.put(str(number), "")
+multiprocessing.get_context("fork").Process(target=main).start()
+""",
 }
+POOL_PROGRAM = f"""
+import multiprocessing
+def task():
+    Client("{SERVER}").bulk_writer().put("d", "")
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    pool.apply(task)
+"""
+# Handlers run in reverse order, so that of the client precedes this one.
+LATE_EXIT_HANDLER_PROGRAM = f"""
+import atexit
+atexit.register(lambda: writer.put("d", ""))
+from firn_client import Client
+writer = Client("{SERVER}").bulk_writer()
+writer.put("e", "")
+"""
 
 
 def batches_of(count):
@@ -129,6 +153,40 @@ class WithoutClose(ForkCase):
             with self.subTest(name):
                 source = source.replace('"{address}"', f'"{DEAD}", timeout=0.1').replace("2500", "5")
                 self.assertIn("a bulk writer was not closed, and 5 writes", run_program(source))
+
+    def test_a_task_of_a_pool_that_drops_its_writer_is_warned(self):
+        self.assertIn("a bulk writer was not closed", run_program(POOL_PROGRAM))
+
+    def test_a_write_of_a_late_exit_handler_is_reported(self):
+        command = [sys.executable, "-c", LATE_EXIT_HANDLER_PROGRAM]
+        ended = subprocess.run(command, check=True, capture_output=True, text=True, timeout=WAIT_SECONDS)
+        self.assertIn("a bulk writer was not closed", ended.stderr)
+
+    def test_the_end_of_an_event_loop_does_not_wait_for_the_timer(self):
+        source = PROGRAMS_WITHOUT_CLOSE["async"].format(address=SERVER)
+        run_program(f"from firn_client import _bulk\n_bulk._LONGEST_DELAY_SECONDS = 3600\n{source}")
+
+    def test_another_event_loop_sends_the_collected_writes(self):
+        async def close(writer):
+            await asyncio.wait_for(writer.close(), WAIT_SECONDS)
+
+        with asyncio.Runner() as first, asyncio.Runner() as second:
+            writer = AsyncClient(SERVER).bulk_writer()
+            first.run(writer.put("d", ""))
+            second.run(close(writer))
+            self.assertEqual(keys(self.db.range()), "abcd")
+
+    def test_a_signal_handler_can_close_the_client_during_a_put(self):
+        db = Client(SERVER)
+        writer = db.bulk_writer(on_failure=lambda _: None)
+        writer.put("d", "")
+        closing = threading.Thread(target=db.close, daemon=True)
+        # The interrupted put has the mutex until the handler returns.
+        with writer._inner._mutex:
+            closing.start()
+            closing.join(WAIT_SECONDS)
+            self.assertFalse(closing.is_alive())
+        writer.close()
 
     def test_the_failures_of_a_forgotten_writer_are_reported(self):
         with self.assertWarnsRegex(RuntimeWarning, "not closed") as warned:

@@ -150,6 +150,9 @@ class BulkWriter:
     def __init__(self, inner: AsyncBulkWriter) -> None:
         self._inner = inner
 
+    def __del__(self) -> None:
+        self._inner._on_dropped()
+
     def __enter__(self) -> Self:
         return self
 

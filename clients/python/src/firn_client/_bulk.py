@@ -13,9 +13,11 @@ it gets a write, and that worker needs nothing more from the producer.
 
 import asyncio
 import atexit
+import functools
 import inspect
 import itertools
 import math
+import sys
 import threading
 import warnings
 import weakref
@@ -27,7 +29,7 @@ from typing import Self
 from ._batch import duration
 from ._bulk_part import Part, Write
 from ._errors import BulkFailure, BulkWriteFailed, FirnError, forked_error
-from ._fork import count_forks, this_process
+from ._fork import Process, count_forks, this_process
 from ._gevent import prepare_for_exit
 from ._io import BlockingIo, run_blocking
 from ._session import Session
@@ -39,6 +41,7 @@ _MOST_WRITES = 1000
 _FULL_BYTES = 512 * 1024
 _MOST_IN_FLIGHT = 4
 _LONGEST_DELAY_SECONDS = 1.0
+_MUTEX_TIMEOUT_SECONDS = 1.0
 # From this size on, encoding a value as JSON costs more than a request of its own.
 _LARGE_VALUE_BYTES = 64 * 1024
 
@@ -46,6 +49,8 @@ OnFailure = Callable[[BulkFailure], object]
 
 # By their `id`. Unlike a `WeakSet`, this can be listed while another thread adds to it.
 _writers: "weakref.WeakValueDictionary[int, AsyncBulkWriter]" = weakref.WeakValueDictionary()
+# Once this is set, nothing would wait for a new worker.
+_exit_has_begun = threading.Event()
 
 
 class AsyncBulkWriter:
@@ -67,11 +72,15 @@ class AsyncBulkWriter:
         self._sealed: list[Part] = []
         # Whose worker has got the latest part.
         self._session: Session | None = None
+        # The event loop in which the open part has its worker.
+        self._loop: object = None
         self._part_ended = transport.io.signal()
         self._failures: deque[BulkFailure] = deque()
         self._is_closed = False
         _writers[id(self)] = self
         prepare_for_exit()
+        if _is_child_of_multiprocessing():
+            _finish_writers_with_child(self._process)
 
     def __del__(self) -> None:
         self._warn_of_losses()
@@ -143,6 +152,7 @@ class AsyncBulkWriter:
         while True:
             with self._mutex:
                 self._require_open()
+                self._move_to_current_loop()
                 part_ended = self._part_ended
                 if part := self._part_for(is_large):
                     part.add(write, key, len(key) + value_size)
@@ -162,16 +172,31 @@ class AsyncBulkWriter:
             return self._open
         if len(self._sealed) > _MOST_IN_FLIGHT:
             return None
-        part = Part(self._transport, self._path, self._wait_for_turn, self._on_end)
-        # If the client is closed, sending the part reports that.
-        with suppress(FirnError):
-            self._session = self._transport.sessions.current()
-            part.has_worker = self._session.workers.start_lasting(part)
+        part = self._new_part()
         if is_large:
             self._sealed.append(part)
         else:
             self._open = part
         return part
+
+    def _new_part(self) -> Part:
+        part = Part(self._transport, self._path, self._wait_for_turn, self._on_end)
+        self._loop = self._transport.io.loop()
+        # If the client is closed, sending the part reports that.
+        with suppress(FirnError):
+            self._session = self._transport.sessions.current()
+            if not _exit_has_begun.is_set():
+                part.has_worker = self._session.workers.start_lasting(part, on_loop_end=part.due.set)
+        return part
+
+    def _move_to_current_loop(self) -> None:
+        """The event loop that has the worker of the open part may never run again. Needs the mutex."""
+        io = self._transport.io
+        if isinstance(io, BlockingIo) or self._open is None or self._loop is io.loop():
+            return
+        part = self._new_part()
+        part.take_writes_of(self._open)
+        self._open = part
 
     def _seal(self, part: Part) -> None:
         """Needs the mutex."""
@@ -181,6 +206,7 @@ class AsyncBulkWriter:
 
     async def _send_open(self) -> None:
         with self._mutex:
+            self._move_to_current_loop()
             part = self._open
             if part is None:
                 return
@@ -199,6 +225,13 @@ class AsyncBulkWriter:
         await self._send_open()
         for part in self._sealed.copy():
             await part.ended.wait(math.inf)
+
+    def _is_interrupted(self) -> bool:
+        """Whether the mutex stays taken, as it does while a signal handler runs in the middle of a put."""
+        if not self._mutex.acquire(timeout=_MUTEX_TIMEOUT_SECONDS):
+            return True
+        self._mutex.release()
+        return False
 
     async def _wait_for_turn(self, part: Part) -> None:
         """Runs in the worker of a part, and returns when that is sealed and may be sent."""
@@ -234,9 +267,18 @@ class AsyncBulkWriter:
                 run_blocking(self._report())
         self._warn_of_losses()
 
-    def _warn_of_losses(self) -> None:
+    def _count_unsettled(self) -> int:
         parts = [*self._sealed, self._open] if self._open else self._sealed
-        lost = len(self._failures) + sum(len(part.unsettled) for part in parts)
+        return sum(len(part.unsettled) for part in parts)
+
+    def _on_dropped(self) -> None:
+        """`multiprocessing.Pool` kills its processes at the end of its `with`, which leaves no time for a warning."""
+        if self._process == this_process() and _is_child_of_multiprocessing() and (count := self._count_unsettled()):
+            message = f"a bulk writer was not closed, and {count} writes are lost if this process is terminated"
+            warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+    def _warn_of_losses(self) -> None:
+        lost = len(self._failures) + self._count_unsettled()
         if lost == 0 or self._process != this_process():
             return
         cause = f": {self._failures[0].error}" if self._failures else ""
@@ -281,12 +323,24 @@ def _live_writers() -> list[AsyncBulkWriter]:
 async def drain_writers(session: Session) -> None:
     """Lets the writers that use a session send what they have taken. They keep their failures."""
     for writer in _live_writers():
-        if writer._session is session:
+        if writer._session is session and not writer._is_interrupted():
             await writer._drain()
+
+
+def _is_child_of_multiprocessing() -> bool:
+    multiprocessing = sys.modules.get("multiprocessing")
+    return multiprocessing is not None and multiprocessing.parent_process() is not None
+
+
+@functools.cache
+def _finish_writers_with_child(_process: Process) -> None:
+    """A forked child of `multiprocessing` skips the handlers of `atexit`, but runs its own finalizers."""
+    sys.modules["multiprocessing.util"].Finalize(None, _finish_writers, exitpriority=0)
 
 
 @atexit.register
 def _finish_writers() -> None:
+    _exit_has_begun.set()
     # The callback of one writer may raise, and must not stop the others.
     with ExitStack() as stack:
         for writer in _live_writers():

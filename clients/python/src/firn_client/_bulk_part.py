@@ -66,6 +66,14 @@ class Part:
         self.size += size
         self.unsettled[len(self.unsettled)] = write
 
+    def take_writes_of(self, other: "Part") -> None:
+        """Both parts must be open, and this one empty."""
+        self.unsettled = other.unsettled
+        self.keys = other.keys
+        self.size = other.size
+        other.unsettled = {}
+        other.keys = set()
+
     async def run(self) -> None:
         try:
             await self._wait_for_turn(self)

@@ -98,8 +98,14 @@ class BlockingSignal:
 class LastingTask(asyncio.Task[None]):
     """At its end, `asyncio.run` stops its loop, cancels all tasks, and waits for them. This one then goes on."""
 
+    on_loop_end: Callable[[], None] | None = None
+
     def cancel(self, msg: object = None) -> bool:
-        return self.get_loop().is_running() and super().cancel(msg)
+        if self.get_loop().is_running():
+            return super().cancel(msg)
+        if self.on_loop_end:
+            self.on_loop_end()
+        return False
 
 
 async def _connect_to_any(

@@ -6,8 +6,8 @@ have to wait for the slowest call, and its cancellation or `KeyboardInterrupt` w
 
 import math
 import time
-from collections.abc import Coroutine
-from typing import Any, Protocol
+from collections.abc import Callable, Coroutine
+from typing import Any, Protocol, cast
 
 from ._io import AsyncIo, BlockingIo, Io, LastingTask
 from ._wakeups import Alarm, BlockingWakeup
@@ -35,9 +35,11 @@ class Tasks:
         self._io.spawn(job.run()).add_done_callback(lambda _: job.end())
         return True
 
-    def start_lasting(self, job: Job) -> bool:
-        """Starts a job that `asyncio.run` waits for at its end."""
-        self._io.spawn(job.run(), LastingTask).add_done_callback(lambda _: job.end())
+    def start_lasting(self, job: Job, on_loop_end: Callable[[], None] | None = None) -> bool:
+        """Starts a job that `asyncio.run` waits for at its end, after it has called `on_loop_end`."""
+        task = cast(LastingTask, self._io.spawn(job.run(), LastingTask))
+        task.on_loop_end = on_loop_end
+        task.add_done_callback(lambda _: job.end())
         return True
 
 
@@ -66,7 +68,8 @@ class Threads:
         idle.wakeup.set()
         return True
 
-    start_lasting = start
+    def start_lasting(self, job: Job, on_loop_end: Callable[[], None] | None = None) -> bool:
+        return self.start(job)
 
     def _start_thread(self, job: Job) -> bool:
         serving = self._serve(job)
@@ -83,6 +86,8 @@ class Threads:
                 await job.run()
             finally:
                 job.end()
+            # An idle thread must not keep a bulk writer alive, which warns of its losses when it is freed.
+            del job
             job = await self._next_job()
 
     async def _next_job(self) -> Job | None:
