@@ -239,6 +239,8 @@ pub struct Consistency {
     has_read_barrier: bool,
     /// The error of a failed read barrier.
     barrier_error: Option<Error>,
+    /// Why this node could not confirm its users for the last input. Its further commands do not wait again.
+    users_error: Option<Error>,
     /// Whether stale reads are allowed (`READONLY`).
     pub stale: bool,
     /// Log index of this connection's last write, which must be applied before the connection reads.
@@ -852,6 +854,7 @@ impl Session {
     /// Records that new input arrived. An earlier read barrier does not cover it.
     pub fn received(&mut self) {
         self.consistency.has_read_barrier = false;
+        self.consistency.users_error = None;
         self.caching.reads.has_caught_up = false;
         self.reset_work();
     }

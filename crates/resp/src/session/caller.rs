@@ -3,6 +3,7 @@
 use firn_api::code::Code;
 use firn_service::Caller;
 use firn_service::access::{Credentials, rate_limit};
+use firn_service::error::Error;
 use firn_service::line::{record_user, user_id};
 use firn_service::redis::spec::DIAGNOSTICS;
 
@@ -117,11 +118,8 @@ impl Session {
     ) -> SessionResult {
         let is_own = |result: &mut WaitResult| matches!(result, WaitResult::Users(_));
         if let Some(WaitResult::Users(Err(error))) = self.current.wait_result.take_if(is_own) {
-            match command.name {
-                "exec" => self.discard_transaction(),
-                _ => self.fail_queue(),
-            }
-            return Err(error.into());
+            self.consistency.users_error = Some(error.clone());
+            return Err(self.refuse_unconfirmed(command, error));
         }
         let (is_stale, _) = self.read_point();
         let needs_leader = |command: &Command, _: Args<'_>| {
@@ -135,9 +133,19 @@ impl Session {
         if !is_needed {
             return Ok(());
         }
+        if let Some(error) = self.consistency.users_error.clone() {
+            return Err(self.refuse_unconfirmed(command, error));
+        }
         let core = self.shared.core.clone();
         let confirmed = async move { WaitResult::Users(core.store().confirm_users().await) };
         Err(Stop::look_up(confirmed))
+    }
+
+    fn refuse_unconfirmed(&mut self, command: &Command, error: Error) -> Stop {
+        if command.name == "exec" {
+            self.discard_transaction();
+        }
+        error.into()
     }
 
     /// Whether the client still has to authenticate.

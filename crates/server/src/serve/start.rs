@@ -471,8 +471,7 @@ async fn load_users(core: &Core, config: &Config, tasks: &TaskHealth) -> Result<
             record_run(&task, &core, &refresh_users(&core).await);
             let renew_lease = async {
                 if core.store().has_replicated_users() {
-                    // If this fails, the requests that need the lease try again, and report the error.
-                    let _ = tokio::time::timeout(POLL_INTERVAL, core.store().confirm_users()).await;
+                    core.store().renew_users_lease().await;
                 }
             };
             tokio::join!(renew_lease, tokio::time::sleep(POLL_INTERVAL));

@@ -21,6 +21,7 @@ use firn_store::access::rate_limit::Client;
 use firn_store::access::user::check_name;
 use firn_store::access::{ADMIN, Caller, Credentials, DEFAULT_USER, secret};
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
+use firn_store::store::recent_users::USERS_LEASE;
 
 use crate::service::Core;
 
@@ -37,11 +38,9 @@ fn invalid_credentials() -> Error {
     )
 }
 
-fn unconfirmed(cause: &Error) -> Error {
-    let detail = format!(
-        "this node does not know the user name, password or token, and cannot ask whether it is new: {}",
-        cause.detail
-    );
+fn unconfirmed() -> Error {
+    let detail = "this node does not know the user name, password or token, and cannot tell whether it is new: it is \
+                  behind, or reaches no leader. Check the credentials, or try another node";
     Error {
         retry_after_ms: Some(RETRY_LATER_MS),
         ..Error::new(Code::NoLeader, detail)
@@ -110,8 +109,9 @@ impl Core {
         let mut refusal = invalid_credentials();
         // Clients take a refusal as final, but this node may not have replicated the credential yet.
         if caller.is_none() && self.store().is_node() && !access.is_from_file() {
-            if let Err(error) = self.store().confirm_users().await {
-                refusal = unconfirmed(&error);
+            let confirmed = tokio::time::timeout(USERS_LEASE, self.store().confirm_users()).await;
+            if !matches!(confirmed, Ok(Ok(()))) {
+                refusal = unconfirmed();
             }
             if access.generation() != generation {
                 caller = check().await?;

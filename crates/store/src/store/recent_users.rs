@@ -13,13 +13,18 @@
 //! 1. A request that needs the leader begins only under users that were current at most `USERS_LEASE` earlier.
 //! 2. A request that a node can answer alone, such as a stale read or its status, needs no lease.
 //! 3. The lease is in memory, so a node starts without one.
+//!
+//! The barrier is that of the node's own cluster. In a sharded store, the lease therefore covers only the changes that
+//! its shard has copied from the catalog.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use firn_api::code::Code;
 use firn_replica::transport::BoxFuture;
+use tokio::time::timeout;
 
 use crate::access::Caller;
 use crate::backend::Consistency;
@@ -27,7 +32,14 @@ use crate::error::{Error, RETRY_SOON_MS, Result};
 use crate::store::Store;
 
 /// For how long a node trusts the users that it has confirmed.
-const USERS_LEASE: Duration = Duration::from_secs(1);
+pub const USERS_LEASE: Duration = Duration::from_secs(1);
+
+/// The call that asks the leader for the version of the users, and the first byte of its answer.
+pub const USERS_CALL: u8 = 0xf3;
+
+fn users_answer(version: u64) -> Vec<u8> {
+    [&[USERS_CALL][..], &version.to_le_bytes()].concat()
+}
 
 impl Store {
     /// Whether this server has a copy of users that another node may have changed.
@@ -56,11 +68,48 @@ impl Store {
             let lease_end = self.clock().monotonic() + USERS_LEASE;
             self.metadata_barrier().await?;
             self.reload_users().await?;
-            let end_ms = lease_end.as_millis() as u64;
-            self.access()
-                .lease_end_ms
-                .fetch_max(end_ms, Ordering::Release);
+            self.extend_users_lease(lease_end);
             Ok(())
+        })
+    }
+
+    fn extend_users_lease(&self, end: Duration) {
+        let lease_end_ms = &self.access().lease_end_ms;
+        lease_end_ms.fetch_max(end.as_millis() as u64, Ordering::Release);
+    }
+
+    /// The background task's attempt to renew the lease. If it fails, the requests that need the lease try again, and
+    /// report the error.
+    pub fn renew_users_lease(self: &Arc<Self>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let confirmed = timeout(USERS_LEASE / 4, self.confirm_users()).await;
+            if !matches!(confirmed, Ok(Ok(()))) {
+                let _ = timeout(USERS_LEASE / 2, self.compare_users_with_leader()).await;
+            }
+        })
+    }
+
+    /// Renews the lease if the leader has the same users. A node that lags, or whose disk is full, passes no read
+    /// barrier, but can still forward writes.
+    async fn compare_users_with_leader(&self) {
+        let Some(node) = self.backend.node() else {
+            return;
+        };
+        let lease_end = self.clock().monotonic() + USERS_LEASE;
+        let own = users_answer(self.access().loaded.load(Ordering::Acquire));
+        let answer = node.forward(Bytes::from_static(&[USERS_CALL]), false).await;
+        if answer.is_ok_and(|answer| answer.as_deref() == Some(&own[..])) {
+            self.extend_users_lease(lease_end);
+        }
+    }
+
+    /// Answers [`USERS_CALL`]. The answer is empty if this node cannot tell which users are current.
+    pub fn answer_users_call(self: &Arc<Self>) -> BoxFuture<'_, Vec<u8>> {
+        Box::pin(async move {
+            match self.confirm_users().await {
+                Ok(()) => users_answer(self.access().loaded.load(Ordering::Acquire)),
+                Err(_) => Vec::new(),
+            }
         })
     }
 
@@ -107,6 +156,20 @@ impl Store {
             return Ok(());
         }
         self.renew_login(caller).await
+    }
+
+    /// Like [`Store::confirm_login`], for a request that is under way. It keeps the permissions with which it began.
+    ///
+    /// # Errors
+    /// The login was revoked, or the users cannot be confirmed.
+    pub async fn confirm_credential(self: &Arc<Self>, caller: &Caller) -> Result<()> {
+        if self.is_login_recent(caller) {
+            return Ok(());
+        }
+        if !self.has_users_lease() {
+            self.confirm_users().await?;
+        }
+        self.access().renewed(caller).map(drop)
     }
 
     #[inline]

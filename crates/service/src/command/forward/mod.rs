@@ -160,6 +160,8 @@ impl Forwarder {
         lost_attempts: &'a mut u32,
     ) -> BoxFuture<'a, AttemptResult> {
         Box::pin(async move {
+            // A blocked command is sent again and again, and may outlast an outage in which its user was revoked.
+            self.store.confirm_credential(caller).await?;
             let slot = self.slots.take();
             let can_dedup = node.db().format_level() >= dedup::FORMAT_VERSION;
             let delivery = Delivery {

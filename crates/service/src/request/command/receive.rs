@@ -18,6 +18,7 @@ use firn_store::access::Caller;
 use firn_store::dedup::RequestId;
 use firn_store::error::{Error, RETRY_SOON_MS};
 use firn_store::line::RemoteClient;
+use firn_store::store::recent_users::USERS_CALL;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
@@ -143,6 +144,9 @@ impl Core {
             && let Some(answer) = handler(self, call).await
         {
             return answer;
+        }
+        if message == [USERS_CALL] {
+            return self.store().answer_users_call().await;
         }
         if message == [UPGRADE_FOR_SHARDS] {
             return self.shards().admin.answer_upgrade().await;
