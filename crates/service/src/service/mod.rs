@@ -73,6 +73,8 @@ pub(crate) struct Inner {
     pub(crate) command_router: Arc<CommandRouter>,
     pub(crate) waiters: Arc<Waiters>,
     precedence: Arc<Precedence>,
+    /// Its references count the groups whose calls share no work.
+    pub(crate) busy_groups: Arc<()>,
     /// `None` if there is no rate limit.
     rate: Option<RateLimit>,
     /// The server reports that it is not ready, so that traffic moves elsewhere, but still serves requests.
@@ -171,6 +173,7 @@ impl Core {
         }
         let inner = Inner {
             precedence: Precedence::new(&shards, &publisher),
+            busy_groups: Arc::default(),
             rate: RateLimit::new(store.limits(), store.shared_clock()),
             store,
             redis,

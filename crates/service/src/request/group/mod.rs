@@ -43,13 +43,10 @@ use firn_store::access::rate_limit::Client;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, RETRY_SOON_MS, Result};
 pub use outcomes::Outcomes;
-pub use step::{Answer, Call, MAX_VALUE_BYTES, Outcome};
+pub use step::{Answer, Call, MAX_CALLS, MAX_VALUE_BYTES, Outcome};
 
 use crate::request::group::step::{Part, Progress};
 use crate::service::Service;
-
-/// The most calls in a group.
-pub const MAX_CALLS: usize = 256;
 
 /// The calls of one request.
 #[derive(Debug)]
@@ -147,7 +144,8 @@ impl Service {
                 }
             }
         }
-        Outcomes::new(progress, self.store().budget().clone(), demand)
+        let budget = self.store().budget().clone();
+        Outcomes::new(progress, budget, &self.inner.busy_groups, demand)
     }
 
     fn admit_call(

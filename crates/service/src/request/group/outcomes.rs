@@ -8,11 +8,12 @@
 //!
 //! 1. **A group counts as one request, and may always run one lone call.** Each further one that runs at the same time
 //!    reserves its memory. So a group is slower when memory is short, but never stuck.
-//! 2. **A group starts one lone call each time that it is polled,** and then yields to the other tasks of its thread.
+//! 2. **In one turn of an event loop, all groups together start about as many lone calls as one group has.** Each starts
+//!    its share, at least one, and then yields. So a single group starts all at once, and they share a log entry.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use firn_replica::transport::BoxFuture;
@@ -22,7 +23,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
-use crate::request::group::step::{LoneCall, Outcome, Progress};
+use crate::request::group::step::{LoneCall, MAX_CALLS, Outcome, Progress};
 
 /// The memory of a lone call while it runs: its future, and its job in the executor.
 const LONE_CALL_BYTES: usize = 8 << 10;
@@ -40,6 +41,9 @@ pub struct Outcomes {
     /// The memory of each running lone call but one.
     reservations: Vec<OwnedSemaphorePermit>,
     budget: Budget,
+    /// The server has one strong reference to this, and so has each group from its first lone call on.
+    busy_groups: Weak<()>,
+    own_reference: Option<Arc<()>>,
     demand: Arc<Notify>,
 }
 
@@ -50,7 +54,12 @@ impl std::fmt::Debug for Outcomes {
 }
 
 impl Outcomes {
-    pub(super) fn new(progress: Progress, budget: Budget, demand: Arc<Notify>) -> Self {
+    pub(super) fn new(
+        progress: Progress,
+        budget: Budget,
+        busy_groups: &Arc<()>,
+        demand: Arc<Notify>,
+    ) -> Self {
         let mut outcomes = Self {
             finished: Vec::new(),
             found_bytes: 0,
@@ -60,6 +69,8 @@ impl Outcomes {
             running: FuturesUnordered::new(),
             reservations: Vec::new(),
             budget,
+            busy_groups: Arc::downgrade(busy_groups),
+            own_reference: None,
             demand,
         };
         outcomes.add(progress);
@@ -94,7 +105,7 @@ impl Outcomes {
         {
             self.add(progress);
         }
-        let is_starting = self.start_lone_call() && !self.waiting.is_empty();
+        let is_starting = self.start_share() && !self.waiting.is_empty();
         while self.has_room()
             && let Poll::Ready(Some(outcome)) = self.running.poll_next_unpin(cx)
         {
@@ -132,6 +143,23 @@ impl Outcomes {
         self.waiting.extend(progress.lone_calls);
     }
 
+    /// Starts this group's share of the lone calls of one turn. Returns whether it has started any.
+    fn start_share(&mut self) -> bool {
+        if self.waiting.is_empty() {
+            return false;
+        }
+        if self.own_reference.is_none() {
+            self.own_reference = self.busy_groups.upgrade();
+        }
+        let group_count = self.busy_groups.strong_count().saturating_sub(1);
+        let share = MAX_CALLS.div_ceil(group_count.max(1));
+        let mut started = 0;
+        while started < share && self.start_lone_call() {
+            started += 1;
+        }
+        started > 0
+    }
+
     /// Returns `false` if no call waits, or if there is no memory for it.
     fn start_lone_call(&mut self) -> bool {
         if self.waiting.is_empty() {
@@ -162,24 +190,51 @@ mod tests {
 
     const CALLS: usize = 100;
 
-    /// A group of lone calls, each of which counts its start, and then waits for a permit of `gate`.
-    fn lone_calls(budget: &Budget, started: &Arc<AtomicUsize>, gate: &Arc<Semaphore>) -> Outcomes {
-        let mut progress = Progress::default();
-        for index in 0..CALLS {
-            let started = Arc::clone(started);
-            let gate = Arc::clone(gate);
-            progress.then_alone(move || async move {
-                started.fetch_add(1, Ordering::Relaxed);
-                gate.acquire().await.unwrap().forget();
-                let result = Ok(Answer::default());
-                Outcome {
-                    index,
-                    name: "put",
-                    result,
-                }
-            });
+    /// What the groups of a server share. Each call counts its start, and then waits for a permit of `gate`.
+    struct Server {
+        budget: Budget,
+        busy_groups: Arc<()>,
+        started: Arc<AtomicUsize>,
+        gate: Arc<Semaphore>,
+    }
+
+    impl Server {
+        fn new() -> Self {
+            Self {
+                budget: Budget::new(&Limits::default()),
+                busy_groups: Arc::default(),
+                started: Arc::default(),
+                gate: Arc::new(Semaphore::new(0)),
+            }
         }
-        Outcomes::new(progress, budget.clone(), Arc::default())
+
+        fn group(&self) -> Outcomes {
+            let mut progress = Progress::default();
+            for index in 0..CALLS {
+                let started = Arc::clone(&self.started);
+                let gate = Arc::clone(&self.gate);
+                progress.then_alone(move || async move {
+                    started.fetch_add(1, Ordering::Relaxed);
+                    gate.acquire().await.unwrap().forget();
+                    let result = Ok(Answer::default());
+                    Outcome {
+                        index,
+                        name: "put",
+                        result,
+                    }
+                });
+            }
+            Outcomes::new(
+                progress,
+                self.budget.clone(),
+                &self.busy_groups,
+                Arc::default(),
+            )
+        }
+
+        fn started(&self) -> usize {
+            self.started.load(Ordering::Relaxed)
+        }
     }
 
     fn poll(outcomes: &mut Outcomes) -> Vec<Outcome> {
@@ -190,48 +245,43 @@ mod tests {
     }
 
     #[test]
-    fn lone_calls_start_one_at_a_time_and_run_together() {
-        let budget = Budget::new(&Limits::default());
-        let started = Arc::default();
-        let gate = Arc::new(Semaphore::new(0));
-        let mut outcomes = lone_calls(&budget, &started, &gate);
-        for turn in 1..=CALLS {
-            assert!(poll(&mut outcomes).is_empty());
-            assert_eq!(started.load(Ordering::Relaxed), turn);
-        }
-        assert_eq!(budget.buffer_bytes(), (CALLS - 1) * LONE_CALL_BYTES);
-        gate.add_permits(CALLS);
+    fn a_single_group_starts_all_its_calls_and_reserves_their_memory() {
+        let server = Server::new();
+        let mut outcomes = server.group();
+        assert!(poll(&mut outcomes).is_empty());
+        assert_eq!(server.started(), CALLS);
+        assert_eq!(server.budget.buffer_bytes(), (CALLS - 1) * LONE_CALL_BYTES);
+        server.gate.add_permits(CALLS);
         assert_eq!(poll(&mut outcomes).len(), CALLS);
-        assert_eq!(budget.buffer_bytes(), 0);
+        assert_eq!(server.budget.buffer_bytes(), 0);
         assert!(outcomes.is_done());
     }
 
     #[test]
     fn without_memory_a_group_runs_one_call_after_the_other() {
-        let budget = Budget::new(&Limits::default());
-        let _others = Vec::from_iter(std::iter::from_fn(|| {
-            budget.try_reserve_for_speed(LONE_CALL_BYTES)
-        }));
-        let started = Arc::default();
-        let gate = Arc::new(Semaphore::new(0));
-        let mut outcomes = lone_calls(&budget, &started, &gate);
+        let server = Server::new();
+        let reserve = || server.budget.try_reserve_for_speed(LONE_CALL_BYTES);
+        let _others = Vec::from_iter(std::iter::from_fn(reserve));
+        let mut outcomes = server.group();
         for turn in 1..=CALLS {
             assert!(poll(&mut outcomes).is_empty());
             assert!(poll(&mut outcomes).is_empty());
-            assert_eq!(started.load(Ordering::Relaxed), turn);
-            gate.add_permits(1);
+            assert_eq!(server.started(), turn);
+            server.gate.add_permits(1);
             assert_eq!(poll(&mut outcomes).len(), 1);
         }
         assert!(outcomes.is_done());
     }
 
     #[test]
-    fn calls_that_finish_at_once_share_a_piece_of_the_reply() {
-        let budget = Budget::new(&Limits::default());
-        let gate = Arc::new(Semaphore::new(CALLS));
-        let mut outcomes = lone_calls(&budget, &Arc::default(), &gate);
-        for _ in 1..CALLS {
+    fn among_many_groups_one_starts_a_call_in_each_turn_and_answers_them_together() {
+        let server = Server::new();
+        let _other_groups = vec![Arc::clone(&server.busy_groups); MAX_CALLS];
+        server.gate.add_permits(CALLS);
+        let mut outcomes = server.group();
+        for turn in 1..CALLS {
             assert!(poll(&mut outcomes).is_empty());
+            assert_eq!(server.started(), turn);
         }
         assert_eq!(poll(&mut outcomes).len(), CALLS);
     }

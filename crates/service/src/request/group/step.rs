@@ -14,6 +14,9 @@ use tokio::sync::Notify;
 
 use crate::service::Service;
 
+/// The most calls in a group.
+pub const MAX_CALLS: usize = 256;
+
 /// The largest value that a get in a group returns, in bytes. A larger one would delay the other calls, and is cheaper
 /// to fetch alone, without JSON encoding.
 pub const MAX_VALUE_BYTES: usize = 16 << 10;
