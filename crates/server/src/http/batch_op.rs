@@ -207,8 +207,12 @@ impl Members<'_> {
         let prefix = take_bytes("prefix", &mut self.prefix, &mut self.prefix_b64)?;
         // An empty bound, as from a variable that is not set, must not select every key.
         let bounds = [&start, &end, &prefix];
-        let has_bound = bounds.into_iter().flatten().any(|bound| !bound.is_empty());
-        if has_bound == std::mem::take(&mut self.all) {
+        let is_valid = if std::mem::take(&mut self.all) {
+            bounds.into_iter().all(Option::is_none)
+        } else {
+            bounds.into_iter().flatten().any(|bound| !bound.is_empty())
+        };
+        if !is_valid {
             return Err(self.missing(
                 "a start, end or prefix that is not empty, or else all to delete every key of the namespace",
             ));
