@@ -106,6 +106,9 @@ impl Directory {
         let _ = self.clear_tmp();
         let path = self.root.join(temporary_name(self.env.entropy.next_u64()));
         let file = self.fs().open(&path, OpenMode::CreateNew).map_err(failed)?;
+        // The directories may be open, if an earlier release has created them. Some file systems, such as FAT, refuse
+        // modes, and the backup must still be made there.
+        let _ = self.fs().make_private(&path);
         let write = || -> firn_io::error::Result<()> {
             // Write in small steps, so as not to delay the fsyncs of a store on the same disk.
             file.write_gently(bytes, 0)?;

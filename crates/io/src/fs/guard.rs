@@ -85,6 +85,10 @@ impl Fs for GuardedFs {
         self.checked(path)?.create_dir_all(path)
     }
 
+    fn make_private(&self, path: &Path) -> Result<()> {
+        self.checked(path)?.make_private(path)
+    }
+
     fn create_private_dir(&self, path: &Path) -> Result<()> {
         self.checked(path)?.create_private_dir(path)
     }

@@ -124,6 +124,10 @@ pub trait Fs: Send + Sync + Debug {
         }
         self.create_dir_all(path)
     }
+    /// Lets only its owner read and write a file (mode 0600). Does nothing where there are no modes.
+    fn make_private(&self, _path: &Path) -> Result<()> {
+        Ok(())
+    }
     /// Like [`create_dir_durable`](Fs::create_dir_durable), but a new `path` is accessible to its owner only. An
     /// existing directory keeps its mode, and missing parents get the default one.
     fn create_private_dir_durable(&self, path: &Path) -> Result<()> {

@@ -22,7 +22,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -98,6 +98,11 @@ impl Fs for OsFs {
     fn create_private_dir(&self, path: &Path) -> Result<()> {
         let created = fs::DirBuilder::new().mode(0o700).create(path);
         on("create directory", path, created)
+    }
+
+    fn make_private(&self, path: &Path) -> Result<()> {
+        let mode = fs::Permissions::from_mode(0o600);
+        on("change the mode of", path, fs::set_permissions(path, mode))
     }
 
     fn remove_dir_all(&self, path: &Path) -> Result<()> {
