@@ -206,13 +206,20 @@ fn missing(kind: &str, name: &str) -> Failure {
     Failure::new(Exit::NotFound, detail)
 }
 
+/// Whether a change takes something away, and gives nothing.
+fn only_revokes(change: &UserBody) -> bool {
+    let lists = [&change.grants, &change.roles, &change.channels];
+    let mut lists = lists.into_iter().flatten().peekable();
+    let takes = change.enabled == Some(false) || lists.peek().is_some();
+    let gives = change.enabled == Some(true)
+        || change.password.is_some()
+        || lists.any(|list| !list.is_empty());
+    takes && !gives
+}
+
 fn set(client: &Client, name: &str, change: &UserBody) -> Result<()> {
     let is_new = !has_user(client, name)?;
-    let only_disables = UserBody {
-        enabled: Some(false),
-        ..UserBody::default()
-    };
-    if is_new && *change == only_disables {
+    if is_new && only_revokes(change) {
         return Err(missing("user", name));
     }
     client.set_user(name, change)?;

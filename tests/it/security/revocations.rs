@@ -51,8 +51,17 @@ fn a_revocation_that_hits_nobody_fails() {
         .as_admin("role delete nobody")
         .says(1, "there is no role");
     assert!(!setup.as_admin("user list").text().contains("App"));
+    for flags in [
+        "--grant none",
+        "--role none",
+        "--enabled false --grant none",
+    ] {
+        setup
+            .as_admin(&format!("user set App {flags}"))
+            .says(1, "there is no user");
+    }
     setup
-        .as_admin("user set App --grant none")
+        .as_admin("user set App")
         .says(0, "created the new user App");
     setup
         .as_admin("user set app --grant none")
