@@ -102,11 +102,14 @@ impl Entries<'_> {
         }
         let target = Store::open(&self.target, Access::Create)?;
         let mut newer = None;
-        target.scan(range, &mut |entry| {
+        let scanned = target.scan(range, &mut |entry| {
             if !has_key(backup, entry.key)? {
                 newer = Some(readable_key(entry.key));
             }
             Ok(newer.is_none())
+        });
+        scanned.map_err(|failure| {
+            failure.advise("to restore without reading the range, pass --newer-keys keep")
         })?;
         target.close()?;
         let Some(newer) = newer else {

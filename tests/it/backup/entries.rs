@@ -120,8 +120,11 @@ fn only_the_owner_can_read_a_backup_or_an_export() {
     let inside = std::fs::read_dir(existing)
         .unwrap()
         .map(|entry| entry.unwrap().path());
-    private.extend(inside.filter(|path| path.is_dir()));
-    assert!(private.len() > 2, "{private:?}");
+    private.extend(inside);
+    assert!(
+        private[2..].iter().any(|path| path.is_file()),
+        "{private:?}"
+    );
     for path in private {
         let mode = std::fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o077, 0, "{}", path.display());

@@ -273,7 +273,7 @@ fn restores_spare_what_has_survived_the_loss_of_a_shard() {
     let put_and_back_up = |key: &str| {
         first.put(key, b"1");
         until("the backups lack a key", || {
-            run("restore b --data-dir probe");
+            run("restore b --data-dir probe --newer-keys keep");
             (run(&format!("get {key} --data-dir probe")).code == 0).then_some(())
         });
     };
