@@ -295,15 +295,25 @@ impl<'a> Attempts<'a> {
             Some(wait) => *wait,
             None => budget.wait_for_token(now),
         };
+        let time_left = self.deadline.time_left(now);
+        // A gateway only guesses how long an outage lasts, so its 503 must not end a call that has time left.
+        let is_guess = failed.is_gateway_refusal && code != Some(Code::RateLimited);
+        let retry_after = failed.retry_after.map(|delay| {
+            if is_guess && delay > time_left / 2 {
+                Duration::ZERO
+            } else {
+                delay
+            }
+        });
         let decision = self.policy.on_failure(&FailedAttempt {
             error: &failed.error,
             has_timed_out: code.is_none() && duration >= self.policy.silence_limit / 2,
             is_of_one_op: failed.is_of_one_op,
             is_gateway_refusal: failed.is_gateway_refusal,
-            retry_after: failed.retry_after,
+            retry_after,
             duration,
             now,
-            time_left: self.deadline.time_left(now),
+            time_left,
             key_age: key_age.elapsed(),
             token_wait,
             has_had_reply: shared.has_had_response.load(Ordering::Relaxed),
