@@ -702,6 +702,7 @@ fn batches_are_atomic() {
     );
     batch(r#"{"op":"delete_range"}"#).says(2, "or else all");
     batch(r#"{"op":"delete_range","prefix":""}"#).says(2, "or else all");
+    batch(r#"{"op":"delete_range","prefix":"","all":true}"#).says(2, "or else all");
     batch(r#"{"op":"delete_range","start_b64":""}"#).says(2, "or else all");
     batch(
         "{\"op\":\"delete_range\",\"all\":true}\n{\"op\":\"put\",\"key\":\"z\",\"value\":\"\"}\n",
