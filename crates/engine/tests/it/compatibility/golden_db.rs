@@ -1,9 +1,10 @@
 //! Format compatibility. `golden_db/` holds a database in the first format version, and `golden_db_expiry/` one whose
-//! tables have expiry statistics. The current code must open both, verify them and read every key. Until the format is
-//! extended, it must also reproduce the newest one byte for byte, except for the release that SSTables name.
+//! tables have expiry statistics. `golden_db_lz4/` has the same format, with the matches that `lz4_flex` 1 chooses. The
+//! current code must open all, verify them and read every key. It must also reproduce the newest one byte for byte,
+//! except for the release that SSTables name.
 //!
-//! `UPDATE=1 cargo test --test engine golden_db` writes the newest database. Run it only when the format is extended,
-//! and into a new directory: the old ones must stay readable.
+//! `UPDATE=1 cargo test --test engine golden_db` writes the newest database. Run it only when the format is extended or
+//! the compressor changes, and into a new directory: the old ones must stay readable.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads what is checked in, with the source"
@@ -18,8 +19,8 @@ use firn_io::fs::mem::MemFs;
 
 use crate::fixture::{DIR, Fixture, tiny};
 
-/// The crate version that wrote the golden files. SSTables record it.
-const WRITER: &str = "0.1.0";
+/// The crate version that wrote the newest golden files. SSTables record it.
+const WRITER: &str = "0.1.5";
 /// An expiry time later than any test's clock.
 const EXPIRY_MS: u64 = 4_000_000_000_000;
 
@@ -36,7 +37,7 @@ fn options() -> Options {
 }
 
 /// The golden directories, oldest first. The current code writes the last one.
-const DIRECTORIES: [&str; 2] = ["golden_db", "golden_db_expiry"];
+const DIRECTORIES: [&str; 3] = ["golden_db", "golden_db_expiry", "golden_db_lz4"];
 
 fn directory(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -126,12 +127,12 @@ fn recorded(dir: &Path, prefix: &str, found: &mut BTreeMap<String, Vec<u8>>) {
 fn the_golden_database_is_read_and_written_unchanged() {
     if std::env::var_os("UPDATE").is_some() {
         for (name, bytes) in files(&build()) {
-            let path = directory(DIRECTORIES[1]).join(name);
+            let path = directory(DIRECTORIES[2]).join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, bytes).unwrap();
         }
     }
-    let [_, mut golden] = DIRECTORIES.map(read);
+    let [.., mut golden] = DIRECTORIES.map(read);
 
     for (name, bytes) in files(&build()) {
         let golden_bytes = golden.remove(&name);
