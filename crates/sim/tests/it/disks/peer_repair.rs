@@ -149,8 +149,9 @@ fn s39_two_builds() {
             cluster.node(id).snapshot().await.unwrap();
         }
         sleep(Duration::from_secs(2)).await;
-        for id in 1..=3 {
-            damage(&cluster, id, id);
+        // Nodes 1 and 2 must repair each other, so their blocks are apart: the key ranges of neighbours share a key.
+        for (id, fifths) in [(1, 1), (2, 3), (3, 2)] {
+            damage(&cluster, id, fifths);
         }
         // The scenario lasts minutes, and needs few requests.
         let settings = LoadSettings {
