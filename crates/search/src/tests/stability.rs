@@ -43,28 +43,11 @@ fn a_word_with_a_capital_of_unicode_18_is_stored_with_that_capital() {
 
 #[test]
 fn each_language_keeps_its_stems() {
-    for (language, word, stem) in [
-        ("arabic", "الكتاب", "كتاب"),
-        ("danish", "bilerne", "bil"),
-        ("dutch", "lichamelijke", "licham"),
-        ("english", "generously", "generous"),
-        ("finnish", "taloissa", "talo"),
-        ("french", "continuellement", "continuel"),
-        ("german", "häusern", "haus"),
-        ("greek", "αντίθετος", "αντιθετ"),
-        // The stemmer fails on this word, so it is its own stem.
-        ("greek", "αντίθετε", "αντίθετε"),
-        ("hungarian", "házakban", "ház"),
-        ("italian", "abbandonarono", "abbandon"),
-        ("norwegian", "bilene", "bil"),
-        ("portuguese", "químicas", "químic"),
-        ("romanian", "absolutamente", "absolutament"),
-        ("russian", "книгами", "книг"),
-        ("spanish", "torniquetes", "torniquet"),
-        ("swedish", "flickorna", "flick"),
-        ("tamil", "மரங்கள்", "மரங்"),
-        ("turkish", "kitaplarımız", "kitap"),
-    ] {
+    // The stemmer fails on the second Greek word, so that is its own stem.
+    for line in include_str!("stems.txt").lines() {
+        let [language, word, stem] = line.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("not a language, a word and its stem: {line}");
+        };
         let found = Language::ALL.into_iter().find(|it| it.name() == language);
         let found = found.unwrap().stem(word.as_bytes());
         assert_eq!(str::from_utf8(&found).unwrap(), stem, "{language}");

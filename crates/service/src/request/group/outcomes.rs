@@ -8,8 +8,9 @@
 //!
 //! 1. **A group counts as one request, and may always run one lone call.** Each further one that runs at the same time
 //!    reserves its memory. So a group is slower when memory is short, but never stuck.
-//! 2. **In one turn of an event loop, all groups together start about as many lone calls as one group has.** Each starts
-//!    its share, at least one, and then yields. So a single group starts all at once, and they share a log entry.
+//! 2. **In one turn of an event loop, all groups together start about as many lone calls as one group has.** Each
+//!    starts its share, at least one, and then yields. So a single group starts all at once, and they share a log
+//!    entry.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
