@@ -403,6 +403,16 @@ async fn a_group_that_a_gateway_limits_is_sent_again_as_a_group() {
 }
 
 #[tokio::test]
+async fn a_gateway_that_expects_a_long_outage_does_not_end_a_call() {
+    let (mut mock, client) = start().await;
+    let call = get(&client, "a");
+    let first = mock.next().await;
+    first.respond(503, "retry-after: 86400\r\n", "").await;
+    mock.next().await.answer_all().await;
+    call.await.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn a_refused_idempotency_key_is_left_out() {
     let (mut mock, client) = start().await;
     let call = put(&client, "a");

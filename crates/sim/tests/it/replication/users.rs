@@ -5,14 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_engine::Durability;
-use firn_replica::NodeId;
+use firn_replica::{NodeId, Replicator};
 use firn_service::access::rate_limit::Client;
 use firn_service::access::secret::Digest;
 use firn_service::access::{Credentials, Grant, Right, User};
 use firn_service::error::Result;
 use firn_service::request::kv::Write;
 use firn_service::{Caller, Consistency, Core, Service};
-use firn_sim::cluster::Cluster;
+use firn_sim::cluster::{self, Cluster};
 use tokio::time::sleep;
 
 use crate::scenarios::{booted, follower_of, simulate};
@@ -126,5 +126,36 @@ fn a_node_that_is_cut_off_serves_stale_reads_and_gives_no_final_refusal() {
         assert!(put(&leaver).await.unwrap_err().code.is_transient());
         let refused = log_in(&core, "newcomer").await.err().unwrap();
         assert_eq!(refused.code, Code::NoLeader);
+    });
+}
+
+#[test]
+fn a_follower_with_a_full_disk_keeps_its_lease_until_the_users_change() {
+    simulate(async {
+        let (cluster, leader) = booted(1, 3).await;
+        cluster.node(leader).upgrade().await.unwrap();
+        let admin = core_of(&cluster, leader).serve(Caller::UNRESTRICTED);
+        create_user(&admin, "admin-user").await;
+        sleep(Duration::from_secs(1)).await;
+        let follower = follower_of(&cluster, leader);
+        let core = core_of(&cluster, follower);
+        log_in(&core, "admin-user").await.unwrap();
+
+        let disk = &cluster.machines[&follower].disk;
+        disk.set_capacity(disk.used_bytes());
+        for n in 0..=u8::MAX {
+            let write = cluster::put(&[b'k', n], &[n; 900], None);
+            cluster.node(leader).propose(write).await.unwrap();
+        }
+        let store = core.store();
+        store.confirm_users().await.unwrap_err();
+        store.renew_users_lease().await;
+        assert!(store.has_recent_users());
+
+        let admin = log_in(&core_of(&cluster, leader), "admin-user").await;
+        create_user(&admin.unwrap(), "newcomer").await;
+        sleep(Duration::from_secs(2)).await;
+        store.renew_users_lease().await;
+        assert!(!store.has_recent_users());
     });
 }
