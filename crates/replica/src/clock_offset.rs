@@ -4,26 +4,19 @@
 //! for example because it started from a slow clock, jumping forward would expire keys early. A restarted node
 //! therefore reports its wall clock minus the saved offset.
 //!
-//! ```text
-//! LAG   magic 8 bytes "FIRN-LAG" | version u32 (1) | lag u64, milliseconds | crc u32 (masked CRC-32C of the rest)
-//! ```
-//!
-//! The file is created only once the two clocks differ. If it is missing, corrupt or from a newer build, the offset is
-//! zero and the wall clock is used, as in builds that predate the file.
+//! The [number file](firn_io::fs::number_file) `LAG` has the offset in milliseconds. It is created only once the two
+//! clocks differ. If it is missing, corrupt or from a newer build, the offset is zero and the wall clock is used.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use firn_io::checksum;
-use firn_io::codec::{Reader, put_u32, put_u64};
-use firn_io::fs::{Fs, OpenMode};
+use firn_io::fs::{Fs, number_file};
 use parking_lot::Mutex;
 
 /// The name of the file with the offset of cluster time.
 pub const FILE: &str = "LAG";
 pub(crate) const MAGIC: &[u8; 8] = b"FIRN-LAG";
-const VERSION: u32 = 1;
 /// The file is rewritten when the offset grows by more than `MIN_CHANGE_MS`, or shrinks by more than both
 /// `MIN_CHANGE_MS` and 1/`SHRINK_DIVISOR` of its value.
 const MIN_CHANGE_MS: u64 = 100;
@@ -43,7 +36,7 @@ impl ClockOffset {
     /// Loads the offset from the node directory `root`.
     pub(crate) fn open(fs: Arc<dyn Fs>, root: &Path) -> Self {
         let path = root.join(FILE);
-        let saved_ms = AtomicU64::new(read(&*fs, &path).unwrap_or(0));
+        let saved_ms = AtomicU64::new(number_file::read(&*fs, &path, MAGIC).unwrap_or(0));
         Self {
             fs,
             path,
@@ -69,32 +62,16 @@ impl ClockOffset {
     pub(crate) fn save(&self, wall_ms: u64, time_ms: u64) -> firn_io::Result<()> {
         let offset_ms = wall_ms.saturating_sub(time_ms);
         let _writing = self.writing.lock();
-        let mut out = MAGIC.to_vec();
-        put_u32(&mut out, VERSION);
-        put_u64(&mut out, offset_ms);
-        let crc = checksum::mask(checksum::crc32c(&out));
-        put_u32(&mut out, crc);
-        self.fs.write_whole(&self.path, &out)?;
+        let bytes = number_file::encode(MAGIC, offset_ms);
+        self.fs.write_whole(&self.path, &bytes)?;
         self.saved_ms.store(offset_ms, Ordering::Relaxed);
         Ok(())
     }
 }
 
-fn read(fs: &dyn Fs, path: &Path) -> Option<u64> {
-    let file = fs.open(path, OpenMode::Read).ok()?;
-    let mut bytes = vec![0; 64];
-    let len = file.read_at(&mut bytes, 0).ok()?;
-    let (body, crc) = bytes.get(..len)?.split_last_chunk::<4>()?;
-    let mut r = Reader::new(body);
-    let is_valid = checksum::mask(checksum::crc32c(body)) == u32::from_le_bytes(*crc)
-        && r.array::<8>()? == *MAGIC
-        && r.u32()? == VERSION;
-    let offset_ms = r.u64()?;
-    (is_valid && r.is_empty()).then_some(offset_ms)
-}
-
 #[cfg(test)]
 mod tests {
+    use firn_io::fs::OpenMode;
     use firn_io::fs::mem::{CrashMode, MemFs};
 
     use super::*;

@@ -25,6 +25,7 @@ mod copy;
 pub mod fault;
 pub mod guard;
 pub mod mem;
+pub mod number_file;
 pub mod os;
 pub mod owner;
 pub mod scratch;
