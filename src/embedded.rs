@@ -4,6 +4,7 @@ use std::ops::Bound;
 
 use firn_engine::{Db, Namespace, ScanOptions};
 use firn_import::redis::target;
+use firn_io::lead::Lead;
 use firn_server::offline::core_of;
 use firn_service::redis::import::records;
 use firn_service::redis::part::NextPart;
@@ -41,6 +42,7 @@ pub(crate) fn scan(db: &Db, ns: &Namespace, range: &Range, visit: &mut Visit<'_>
         keys_only: range.keys_only,
     };
     let mut scan = db.scan(ns, options)?;
+    let lead = Lead::of(db.clock());
     let mut typed_values = None;
     let mut left = range.limit.unwrap_or(u64::MAX);
     while left > 0 && scan.next()? {
@@ -49,7 +51,7 @@ pub(crate) fn scan(db: &Db, ns: &Namespace, range: &Range, visit: &mut Visit<'_>
             value: if range.keys_only { &[] } else { scan.value() },
             kind: None,
             version: scan.version().0,
-            expires_at_ms: scan.expires_at_ms(),
+            expires_at_ms: lead.show(scan.expires_at_ms()),
         };
         let continues = if scan.is_typed() && !range.keys_only {
             let dumper = match &mut typed_values {

@@ -12,6 +12,8 @@ use firn_client::{Builder, ErrorKind, PutOptions};
 use firn_engine::{Condition, Db, Event, EventListener, Namespace, Options, SeqNo, WriteBatch};
 use firn_import::entry::Entry;
 use firn_import::redis::target::{KeyRange, OnKey, Reason, Refusal, Reply, StoredKey, Target};
+use firn_io::lead::Lead;
+use firn_io::stable_clock::StableClock;
 use firn_rdb::part::Part;
 use firn_rdb::{Object, payload};
 use firn_server::cluster::stopped::NodeCopy;
@@ -382,7 +384,10 @@ pub(crate) fn open_db(dir: &Path, memory_bytes: Option<usize>, access: Access) -
             .push(copy);
     }
     let is_node = path != dir;
-    let db = Db::open(path, options)?;
+    // Go by the server's time, which may be ahead of the wall clock.
+    let env = firn_io::Env::os(1);
+    let clock = StableClock::resume(env.clock, &*env.fs, &path);
+    let db = Db::open_with_clock(&path, options, Arc::new(clock))?;
     // Do not report format upgrades for an empty database: no earlier release has written to it.
     if access != Access::Read && db.last_seqno() > SeqNo::ZERO {
         db.set_listener(Arc::new(FormatNotes));
@@ -477,7 +482,7 @@ impl Store {
                 }
                 Ok(entry.map(|entry| Item {
                     version: entry.version.0,
-                    expires_at_ms: entry.expires_at_ms,
+                    expires_at_ms: Lead::of(db.clock()).show(entry.expires_at_ms),
                     value: dumped.map_or_else(|| entry.value.into_vec(), |(_, value)| value),
                 }))
             }
@@ -513,6 +518,7 @@ impl Store {
                     };
                     encoded.require(ns, key, condition)?;
                 }
+                let lead = Lead::of(db.clock());
                 // Consume the operations one by one, so that a large value is not held twice during the write.
                 for op in batch.ops {
                     match op {
@@ -525,7 +531,9 @@ impl Store {
                             key,
                             value,
                             expiry: Some(expiry),
-                        } => encoded.put_expiring(ns, &key, &value, expiry.at_ms())?,
+                        } => {
+                            encoded.put_expiring(ns, &key, &value, lead.to_store(expiry.at_ms()))?
+                        }
                         Op::Delete { key } => encoded.delete(ns, &key)?,
                         Op::DeleteRange { start, end } => encoded.delete_range(ns, &start, &end)?,
                     };

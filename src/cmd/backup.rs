@@ -521,7 +521,7 @@ fn back_up(env: &Env, args: &BackupArgs) -> Result<()> {
                 files: &LocalFiles { env, dir },
                 version,
                 format_version: db.format_level(),
-                expiry_time_ms: stale_since_ms.unwrap_or(env.clock.unix_ms()),
+                expiry_time_ms: stale_since_ms.unwrap_or(db.clock().unix_ms()),
                 provenance: Provenance {
                     identity,
                     stale_since_ms,

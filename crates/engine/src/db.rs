@@ -18,6 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use firn_io::Env;
+use firn_io::clock::{Clock, SystemClock};
 use firn_io::exec::{Executor, Priority, ThreadPool};
 use firn_io::fs::guard::GuardedFs;
 
@@ -194,8 +195,15 @@ impl Db {
     /// # Ok::<(), firn_engine::Error>(())
     /// ```
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<Self> {
+        Self::open_with_clock(dir.as_ref(), options, Arc::new(SystemClock::new()))
+    }
+
+    /// Like [`Db::open`], with the clock that decides expiry.
+    #[doc(hidden)]
+    pub fn open_with_clock(dir: &Path, options: Options, clock: Arc<dyn Clock>) -> Result<Self> {
         let mut env = Env::os(options.background_threads.max(1));
-        let dir = env.fs.resolve(dir.as_ref())?;
+        env.clock = clock;
+        let dir = env.fs.resolve(dir)?;
         let guard = GuardedFs::new(env.fs, &dir);
         env.fs = Arc::clone(&guard) as _;
         let db = Self::open_with(env, dir, options)?;

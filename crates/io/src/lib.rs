@@ -6,8 +6,8 @@
 //! `Instant::now`, `thread::spawn` and similar calls everywhere else.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
-//! `codec`, `checksum`, `clock`, `stable_clock`, `rng`, `pages`, `priority`, `nowait`, `work`, `read_gate`, `exec`,
-//! `system`, `fs`, `env`, `wal`, `hangup`.
+//! `codec`, `checksum`, `clock`, `lead`, `rng`, `pages`, `priority`, `nowait`, `work`, `read_gate`, `exec`,
+//! `system`, `fs`, `stable_clock`, `env`, `wal`, `hangup`.
 #![deny(missing_docs)]
 
 pub mod checksum;
@@ -19,6 +19,7 @@ pub mod exec;
 pub mod fs;
 #[doc(hidden)]
 pub mod hangup;
+pub mod lead;
 pub mod nowait;
 pub mod pages;
 #[doc(hidden)]
@@ -31,10 +32,6 @@ pub mod system;
 pub mod wal;
 #[doc(hidden)]
 pub mod work;
-
-// Former module path, kept for compatibility.
-#[doc(hidden)]
-pub use self::stable_clock as settled;
 
 pub use crate::env::Env;
 pub use crate::error::{Error, Result};

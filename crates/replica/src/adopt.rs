@@ -39,6 +39,8 @@ use firn_engine::state_machine::apply::Change;
 use firn_engine::version::edit::Applied;
 use firn_engine::{Db, Options, SeqNo, WriteBatch};
 use firn_io::Env;
+use firn_io::clock::Clock;
+use firn_io::stable_clock::StableClock;
 use firn_io::wal::segment::is_log_file;
 
 use crate::command::{Command, CommandBuilder, Write};
@@ -131,7 +133,9 @@ pub fn adopt(
                 membership_id: Some(FIRST),
                 membership: single_node(node, member),
             };
-            applier.apply(first, env.clock.unix_ms(), Some(metadata.encode()), &[])?;
+            // Cluster time continues from the server's time, which may be ahead of the wall clock.
+            let clock = StableClock::resume(Arc::clone(&env.clock), &*env.fs, root);
+            applier.apply(first, clock.unix_ms(), Some(metadata.encode()), &[])?;
             db.flush()?;
         }
     }

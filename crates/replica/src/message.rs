@@ -348,7 +348,8 @@ pub enum Response {
     AddressUpdate(AddressUpdateResponse),
     /// Response to [`Request::Time`], in Unix milliseconds.
     Time {
-        /// The responder's wall clock. If it does not know cluster time, the wall clock minus its saved offset.
+        /// The responder's wall clock. If it does not know cluster time, the wall clock minus its saved offset. A
+        /// leader that knows it gives cluster time minus its lead.
         wall_ms: u64,
         /// Cluster time, if the responder knows it.
         time_ms: Option<u64>,

@@ -13,15 +13,16 @@
 //! * If no node knows the time, because all were stopped, it restarts from the median wall clock of a quorum minus the
 //!   saved offset (see [`crate::clock_offset`]), but never before the last entry's time. If a clock that was ahead left
 //!   entries with future times, cluster time continues from those.
+//!
+//! While cluster time is ahead of the wall clocks, it has a [lead](firn_io::lead). The leader measures the lead against
+//! the median, and the other nodes learn it from the leader. So one wrong clock shifts no absolute expiry time.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use firn_io::clock::Clock;
+use firn_io::lead::{Lead, SLEW_DIVISOR};
 use parking_lot::Mutex;
-
-/// Cluster time slews by at most 1/`SLEW_DIVISOR` of the elapsed time.
-pub(crate) const SLEW_DIVISOR: i64 = 32;
 
 /// A Unix timestamp or a duration, in microseconds.
 type Micros = i64;
@@ -35,6 +36,14 @@ fn micros(duration: Duration) -> Micros {
 
 fn from_ms(ms: u64) -> Micros {
     Micros::try_from(ms).map_or(Micros::MAX, |ms| ms.saturating_mul(1000))
+}
+
+fn to_ms(time: Micros) -> u64 {
+    u64::try_from(time / 1000).unwrap_or(0)
+}
+
+fn lead_over(time: Micros, wall: Micros) -> Lead {
+    Lead::new(to_ms(time), to_ms(time).saturating_sub(to_ms(wall)))
 }
 
 /// One node's response to a time request.
@@ -56,12 +65,14 @@ struct State {
     gap: Micros,
     /// The latest time received from a leader.
     last_received_ms: u64,
+    /// The median wall clock minus [`Clock::since_boot`]. `None` until it is measured, or heard from a leader.
+    median_wall: Option<Micros>,
 }
 
 impl State {
     fn now(&self, at: Micros) -> Option<Micros> {
         let passed = at.saturating_sub(self.at).max(0);
-        let max_step = passed / SLEW_DIVISOR;
+        let max_step = passed / SLEW_DIVISOR.cast_signed();
         let correction = self.gap.clamp(-max_step, max_step);
         Some(self.time?.saturating_add(passed).saturating_add(correction))
     }
@@ -106,13 +117,35 @@ impl ClusterTime {
         self.clock.unix_ms()
     }
 
-    /// Adopts the time that a leader sent. Ignores older values, since the network may redeliver a message much later.
-    pub(crate) fn sync_from_leader(&self, time_ms: u64) {
+    /// The lead of cluster time, which is at least `min_ms`. A node that has just started compares with its own clock.
+    pub(crate) fn lead(&self, min_ms: u64) -> Lead {
+        let at = self.at();
+        let state = self.state.lock();
+        let now = state.now(at).unwrap_or(0).max(from_ms(min_ms));
+        let wall = match state.median_wall {
+            Some(wall) => wall.saturating_add(at),
+            None => from_ms(self.wall_ms()),
+        };
+        lead_over(now, wall)
+    }
+
+    /// Adopts the time that a leader sent, and with `wall_ms` the median wall clock at that time. Ignores older values,
+    /// since the network may redeliver a message much later.
+    pub(crate) fn sync_from_leader(&self, time_ms: u64, wall_ms: Option<u64>) {
         let at = self.at();
         let mut state = self.state.lock();
-        if time_ms > state.last_received_ms {
-            state.last_received_ms = time_ms;
-            state.set(from_ms(time_ms), at);
+        if let Some(wall_ms) = wall_ms {
+            state.median_wall = Some(from_ms(wall_ms).saturating_sub(at));
+        }
+        if time_ms <= state.last_received_ms {
+            return;
+        }
+        let time = from_ms(time_ms);
+        state.last_received_ms = time_ms;
+        state.set(time, at);
+        // Slew as the leader does, so that all nodes convert a time alike.
+        if let Some(wall) = state.median_wall {
+            state.gap = -from_ms(lead_over(time, wall.saturating_add(at)).ms());
         }
     }
 
@@ -137,7 +170,9 @@ impl ClusterTime {
             median(samples, Micros::MIN).map(|wall| wall.saturating_add(at))
         });
         if let Some(begin) = begin {
-            self.state.lock().set(begin, at);
+            let mut state = self.state.lock();
+            state.set(begin, at);
+            state.median_wall = median(samples, Micros::MAX);
         }
     }
 
@@ -160,6 +195,7 @@ impl ClusterTime {
         let Some(now) = state.now(at) else { return };
         let ahead = now.saturating_sub(at);
         if let Some(wall) = median(samples, ahead) {
+            state.median_wall = Some(wall);
             let gap = wall.saturating_sub(ahead);
             if gap >= STEP_THRESHOLD && !may_expire {
                 state.set(now.saturating_add(gap), at);
@@ -282,16 +318,45 @@ mod tests {
     #[test]
     fn a_follower_extrapolates_from_the_last_time_it_received() {
         let (clock, time) = new();
-        time.sync_from_leader(5_000);
+        time.sync_from_leader(5_000, None);
         pass(&clock, 300);
         assert_eq!(time.now_ms(), Some(5_300));
         // The leader's time ran slower.
-        time.sync_from_leader(5_200);
+        time.sync_from_leader(5_200, None);
         assert_eq!(time.now_ms(), Some(5_200));
         pass(&clock, 5_000);
         // The network redelivers old messages.
-        time.sync_from_leader(5_200);
-        time.sync_from_leader(5_000);
+        time.sync_from_leader(5_200, None);
+        time.sync_from_leader(5_000, None);
         assert_eq!(time.now_ms(), Some(10_200));
+    }
+
+    #[test]
+    fn the_lead_is_measured_against_the_median_clock() {
+        let hour = HOUR_MS as i64;
+        let (clock, time) = new();
+        assert_eq!(time.lead(BEGIN_MS + HOUR_MS).ms(), HOUR_MS, "the own clock");
+        time.initialize(&walls(&time, &clock, &[hour; 3]));
+        assert_eq!(time.lead(0).ms(), 0);
+        time.slew_toward(&walls(&time, &clock, &[0, hour, hour]), true);
+        assert_eq!(time.lead(0).ms(), 0, "one clock is not enough");
+        time.slew_toward(&walls(&time, &clock, &[0, 0, hour]), true);
+        assert_eq!(time.lead(0).ms(), HOUR_MS);
+        pass(&clock, 32_000);
+        assert_eq!(time.lead(0).ms(), HOUR_MS - 1_000);
+    }
+
+    #[test]
+    fn a_follower_has_the_lead_of_its_leader() {
+        let (clock, time) = new();
+        clock.set_unix_ms(7);
+        time.sync_from_leader(BEGIN_MS, Some(BEGIN_MS));
+        assert_eq!(time.lead(0).ms(), 0);
+        time.sync_from_leader(BEGIN_MS + 1, Some(BEGIN_MS + 1 - HOUR_MS));
+        pass(&clock, 3_200);
+        assert_eq!(time.lead(0).ms(), HOUR_MS - 100);
+        time.sync_from_leader(BEGIN_MS + 3_101, None);
+        pass(&clock, 3_200);
+        assert_eq!(time.lead(0).ms(), HOUR_MS - 200);
     }
 }

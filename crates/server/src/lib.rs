@@ -22,8 +22,8 @@
 //! independent of each other.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `blocking`, `drain`, `denied`,
-//! `config`, `credentials`, `task_health`, `disconnects`, `offline`, `cluster`, `backup`, `telemetry`, `net`, `http`,
-//! `dialect`, `grpc`, `http2`, `resp`, `tasks`, `serve`.
+//! `config`, `credentials`, `task_health`, `disconnects`, `offline`, `store_time`, `cluster`, `backup`, `telemetry`,
+//! `net`, `http`, `dialect`, `grpc`, `http2`, `resp`, `tasks`, `serve`.
 #![recursion_limit = "256"]
 #![deny(missing_docs)]
 
@@ -43,6 +43,7 @@ pub mod net;
 pub mod offline;
 pub mod resp;
 pub mod serve;
+mod store_time;
 pub mod task_health;
 mod tasks;
 pub mod telemetry;

@@ -158,7 +158,7 @@ impl Server {
         for resp in [self.resp, self.sentinel].into_iter().flatten() {
             firn_replica::tasks::spawn(resp.serve(stopping.clone(), alive.clone()));
         }
-        tasks::spawn_all(&self.frontend, &stopping);
+        tasks::spawn_all(&self.frontend, &self.config.data_dir, &stopping);
         if let Some(backups) = &self.backups {
             backups.start(&self.frontend.metrics.tasks, &stopping);
         }
@@ -266,6 +266,9 @@ impl Server {
         } else {
             let closing = firn_replica::tasks::spawn_blocking(move || {
                 let synced = core.store().engine().sync();
+                if let Err(error) = crate::store_time::save(&core, &config.data_dir) {
+                    tracing::warn!(%error, "cannot save the server's time");
+                }
                 core.store().engine().close_within(remaining).and(synced)
             });
             closing

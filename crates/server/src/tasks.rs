@@ -1,5 +1,6 @@
 //! Periodic background tasks of a running server. They end when the server starts draining.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use crate::drain::{Phase, reached};
 use crate::http::HttpFrontend;
+use crate::store_time::{self, SaveSchedule};
 use crate::task_health::{Task, TaskHealth};
 use crate::telemetry::history::{self, Resources};
 use crate::telemetry::metrics::Metrics;
@@ -34,7 +36,11 @@ const LONG_TIME_LIMIT: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Spawns all periodic tasks.
-pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Phase>) {
+pub(crate) fn spawn_all(
+    frontend: &Arc<HttpFrontend>,
+    data_dir: &Path,
+    phase: &watch::Receiver<Phase>,
+) {
     let core = &frontend.core;
     let tasks = &frontend.metrics.tasks;
     let task = tasks
@@ -52,6 +58,8 @@ pub(crate) fn spawn_all(frontend: &Arc<HttpFrontend>, phase: &watch::Receiver<Ph
     task.spawn(|task| watch_disk(Arc::clone(frontend), phase.clone(), task));
     let task = tasks.register("migration_watch").periodic();
     task.spawn(|task| watch_origin(Arc::clone(frontend), phase.clone(), task));
+    let task = tasks.register("time_watch").periodic();
+    task.spawn(|task| watch_time(core.clone(), data_dir.to_owned(), phase.clone(), task));
     if let Some(cluster) = &frontend.cluster {
         let disconnects = Arc::clone(&frontend.metrics.disconnects);
         let node = cluster.node().clone();
@@ -143,6 +151,30 @@ async fn refresh_is_clone(frontend: &HttpFrontend) -> Result<()> {
     let is_clone = !originals.is_empty();
     frontend.is_clone.store(is_clone, Ordering::Relaxed);
     Ok(())
+}
+
+/// Reports a lead of the store's time, and saves the time of a standalone server.
+async fn watch_time(core: Core, data_dir: PathBuf, mut phase: watch::Receiver<Phase>, task: Task) {
+    let store = core.store();
+    let mut schedule = SaveSchedule::default();
+    let mut before_ms = 0;
+    loop {
+        let lead_ms = store.lead().ms();
+        store_time::report_lead(before_ms, lead_ms);
+        before_ms = lead_ms;
+        let now = store.clock().monotonic();
+        if !store.is_node() && schedule.is_due(store.engine().last_seqno(), now) {
+            let task_core = core.clone();
+            let dir = data_dir.clone();
+            let save = move || Ok(store_time::save(&task_core, &dir)?);
+            record_run(&task, &core, &store.blocking(save).await);
+        } else {
+            task.skip();
+        }
+        if !pause(&mut phase, SECOND).await {
+            return;
+        }
+    }
 }
 
 /// Measures the disk of a standalone server, and reports a disk that is slow or has stalled.

@@ -11,6 +11,7 @@ use std::ops::Bound;
 use firn_engine::Scan;
 use firn_engine::key::prefix_end;
 use firn_engine::options::MAX_KEY_BYTES;
+use firn_io::lead::Lead;
 use firn_replica::shard::Span;
 
 use crate::cost;
@@ -135,6 +136,16 @@ pub struct EntryRef<'a> {
 }
 
 impl EntryRef<'_> {
+    /// The entry as a client sees it: with an expiry time of the wall clock.
+    #[inline]
+    #[must_use]
+    pub fn shown_with(self, lead: Lead) -> Self {
+        Self {
+            expires_at_ms: lead.show(self.expires_at_ms),
+            ..self
+        }
+    }
+
     /// The bytes that count against the limit of a page.
     #[inline]
     pub fn bytes(&self) -> u64 {

@@ -1053,3 +1053,27 @@ fn a_tilde_is_expanded_in_flags_and_variables() {
     let print = run(&["config", "print", "--effective"]);
     assert!(print.contains("http = \"127.0.0.1:1\""), "{print}");
 }
+
+#[test]
+fn commands_go_by_the_time_of_a_server_that_was_ahead() {
+    const HOUR_MS: u64 = 3_600_000;
+    let test_dir = TestDir::new();
+    let run = |line: &str| {
+        let args = Vec::from_iter(line.split(' ').chain(["--data-dir", "d"]));
+        test_dir.run(&args)
+    };
+    run("put old 1 --ttl 1h").ok();
+    let env = firn_io::Env::os(1);
+    let now_ms = env.clock.unix_ms();
+    firn_io::stable_clock::save(&*env.fs, &test_dir.path("d"), now_ms + 2 * HOUR_MS).unwrap();
+    run("get old").fails(1);
+    run("put new 1 --ttl 1h").ok();
+    for line in ["get new --format json", "scan --format ndjson"] {
+        let entry: serde_json::Value = serde_json::from_slice(&run(line).ok()).unwrap();
+        let deadline_ms = entry["expires_at_ms"].as_u64().unwrap();
+        assert!(
+            deadline_ms.abs_diff(now_ms + HOUR_MS) < HOUR_MS / 2,
+            "{line}"
+        );
+    }
+}

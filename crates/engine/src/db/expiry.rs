@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use firn_io::clock::Clock;
+
 use crate::base::key::{NamespaceId, SeqNo};
 use crate::core::expiry_horizon::{ExpiryHold, FrozenTime, WriteTimes};
 use crate::db::Db;
@@ -29,6 +31,13 @@ impl Drop for PinnedTime {
 }
 
 impl Db {
+    /// The clock from which new expiry times count.
+    #[doc(hidden)]
+    #[inline]
+    pub fn clock(&self) -> &dyn Clock {
+        &*self.core().env.clock
+    }
+
     /// The current expiry horizon, in Unix milliseconds. A value whose expiry time is at or before it has expired.
     #[doc(hidden)]
     pub fn expiry_horizon_ms(&self) -> u64 {

@@ -161,7 +161,7 @@ fn may_skip_renewal(txn: &mut Transaction, op: &Op) -> Result<bool, CommandError
         .is_some_and(|writes| writes.bytes > MAX_BYTES_WITH_EVERY_RENEWAL);
     Ok(is_large
         && expiry.is_some()
-        && !txn.has_passed(expiry)
+        && !txn.has_passed(accept(txn, expiry))
         && txn.fetch_metadata(&op.key)?.is_some())
 }
 
@@ -208,19 +208,20 @@ fn apply(host: &mut dyn Host, op: &Op) -> CommandResult {
     let txn = host.txn();
     let key = &op.key[..];
     match &op.action {
-        Action::Put { value, expiry } => put(txn, key, value, *expiry),
+        Action::Put { value, expiry } => put(txn, key, value, accept(txn, *expiry)),
         Action::PutDocument {
             value,
             expiry,
             only_over_document,
         } => {
+            let expiry = accept(txn, *expiry);
             if *only_over_document && !holds_document(txn, key)? {
-                return put(txn, key, value, *expiry);
+                return put(txn, key, value, expiry);
             }
             host.require_document_writes()?;
             let txn = host.txn();
-            put_document(txn, key, value, *expiry)?;
-            if txn.has_passed(*expiry) {
+            put_document(txn, key, value, expiry)?;
+            if txn.has_passed(expiry) {
                 return delete(txn, key);
             }
             Ok(())
@@ -231,9 +232,14 @@ fn apply(host: &mut dyn Host, op: &Op) -> CommandResult {
             txn.delete_range(&ns, op.first_key().to_vec(), range.end.clone())
         }
         Action::Increment { by } => increment(txn, key, *by),
-        Action::SetExpiry { expiry } => set_expiry(txn, key, *expiry),
+        Action::SetExpiry { expiry } => set_expiry(txn, key, accept(txn, *expiry)),
         Action::Get | Action::Check | Action::CheckRange { .. } => Ok(()),
     }
+}
+
+/// Converts the expiry of an operation to the store's time. The batch keeps the client's, so that a retry has its hash.
+fn accept(txn: &Transaction, expiry: Option<Expiry>) -> Option<Expiry> {
+    expiry.map(|expiry| txn.store().accept_expiry(expiry))
 }
 
 fn put(txn: &mut Transaction, key: &[u8], value: &Bytes, expiry: Option<Expiry>) -> CommandResult {
@@ -333,7 +339,9 @@ fn get(txn: &mut Transaction, key: &[u8], index: u32) -> Result<Option<Found>, C
         value: Bytes::from(value),
         is_document,
         version: entry.version,
-        expires_at_ms: entry.expiry.map(|expiry| expiry.at_ms),
+        expires_at_ms: txn
+            .store()
+            .show_expiry(entry.expiry.map(|expiry| expiry.at_ms)),
     }))
 }
 

@@ -33,7 +33,7 @@ pub struct Kv {
     pub(crate) rank_nodes: NodeCache,
     database_count: AtomicUsize,
     max_memory: MaxMemory,
-    /// The last result of [`Kv::unique_time_micros`].
+    /// The last result of [`Kv::unique_time`].
     last_time_micros: AtomicU64,
 }
 
@@ -43,6 +43,15 @@ impl fmt::Debug for Kv {
             .field("store", &self.store)
             .finish_non_exhaustive()
     }
+}
+
+/// An instant that no other caller of [`Kv::unique_time`] gets.
+#[derive(Clone, Copy, Debug)]
+pub struct UniqueTime {
+    /// The wall clock's time, in Unix microseconds.
+    pub wall_micros: u64,
+    /// The store's time, in Unix milliseconds.
+    pub store_ms: u64,
 }
 
 impl Kv {
@@ -60,12 +69,13 @@ impl Kv {
         })
     }
 
-    /// The time in Unix microseconds. Calls within one microsecond get distinct values, because programs use the time
-    /// as a request ID.
-    pub fn unique_time_micros(&self) -> u64 {
+    /// The time. Calls within one microsecond get distinct values, because programs use the time as a request ID.
+    pub fn unique_time(&self) -> UniqueTime {
         /// If the clock is this far behind the last result, it was set back.
         const MAX_LEAD_MICROS: u64 = 1_000_000;
-        let now = self.store.time_micros();
+        let store_micros = self.store.time_micros();
+        let lead_ms = self.store.lead_ms();
+        let now = store_micros.saturating_sub(lead_ms * 1_000);
         let next = |last: u64| match last.checked_sub(now) {
             Some(..MAX_LEAD_MICROS) => last + 1,
             _ => now,
@@ -73,7 +83,11 @@ impl Kv {
         let order = Ordering::Relaxed;
         let last = &self.last_time_micros;
         let (Ok(last) | Err(last)) = last.try_update(order, order, |last| Some(next(last)));
-        next(last)
+        let wall_micros = next(last);
+        UniqueTime {
+            wall_micros,
+            store_ms: wall_micros / 1_000 + lead_ms,
+        }
     }
 
     /// Sets the number of databases, which is between 1 and [`MAX_DATABASES`]. Call it before clients are served.

@@ -69,15 +69,16 @@ fn forget_expiry(txn: &mut Transaction, hash: &Fields, field: &[u8]) -> Result<b
     Ok(at <= txn.field_time_ms())
 }
 
-/// Writes a field with an optional expiry, unless it has already expired.
+/// Writes a field with an optional expiry time of the wall clock, unless it has already expired.
 pub fn put_expiring(
     txn: &mut Transaction,
     hash: &mut Fields,
     (field, value, expires_at): &ExpiringField,
 ) -> CommandResult {
+    let expires_at = expires_at.map(|at| txn.lead().to_store(at));
     if expires_at.is_none_or(|at| at > txn.time_ms()) {
-        hash.put(txn, field, &stored(value, *expires_at))?;
-        index_expiry(txn, hash, field, None, *expires_at)?;
+        hash.put(txn, field, &stored(value, expires_at))?;
+        index_expiry(txn, hash, field, None, expires_at)?;
     }
     Ok(())
 }

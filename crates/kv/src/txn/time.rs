@@ -6,6 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
+use firn_io::lead::Lead;
 use firn_io::rng::split_mix;
 use firn_store::expiry::Expiry;
 
@@ -23,16 +24,26 @@ impl Transaction {
         time_ms.load(Ordering::Relaxed)
     }
 
-    /// The transaction's time in Unix microseconds, which differs from that of every other transaction on this node. A
-    /// script or a transaction calls this before `time_ms`, so that the two agree.
+    /// The transaction's time by the wall clock, in Unix microseconds. It differs from that of every other transaction
+    /// on this node. A script or a transaction calls this before `time_ms`, so that the two agree.
     pub fn unique_time_micros(&mut self) -> u64 {
         let instant = &mut self.instant;
-        let read = || self.kv.unique_time_micros();
-        let micros = *instant.unique_micros.get_or_insert_with(read);
-        if *instant.time_ms.get_mut() == UNREAD {
-            *instant.time_ms.get_mut() = micros / 1_000;
+        if let Some(micros) = instant.unique_micros {
+            return micros;
         }
-        micros
+        let now = self.kv.unique_time();
+        instant.unique_micros = Some(now.wall_micros);
+        if *instant.time_ms.get_mut() == UNREAD {
+            *instant.time_ms.get_mut() = now.store_ms;
+        }
+        now.wall_micros
+    }
+
+    /// How far [`Transaction::time_ms`] is ahead of the wall clock. It converts the times that clients give and get.
+    #[inline]
+    pub fn lead(&self) -> Lead {
+        let now_ms = self.time_ms();
+        Lead::new(now_ms, self.kv.store.lead_ms())
     }
 
     /// Sets the transaction's time, in Unix milliseconds, for reading a snapshot that was taken earlier.

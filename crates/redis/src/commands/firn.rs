@@ -270,7 +270,7 @@ pub(crate) fn cas(s: &mut Context, args: Args<'_>) -> CommandResult {
                 seconds: option == b"ex",
                 relative: true,
             };
-            expires_at = Some(unit.at(args.get(5), s.time_ms(), "firn.cas")?);
+            expires_at = Some(unit.at(args.get(5), s, "firn.cas")?);
         }
         _ => return Err(SYNTAX),
     }

@@ -68,6 +68,11 @@ fn expire(s: &mut Context, args: Args<'_>, ms: i64, is_relative: bool) -> Comman
         let command = String::from_utf8_lossy(args.get(0)).to_lowercase();
         command_error_with(format!("ERR invalid expire time in '{command}' command"))
     })? as u64;
+    let at = if is_relative {
+        at
+    } else {
+        s.lead().to_store(at)
+    };
     let condition = args.get(3).to_ascii_lowercase();
     let has_condition = matches!(condition.as_slice(), b"nx" | b"xx" | b"gt" | b"lt");
     let fields = parse_fields(args, if has_condition { 4 } else { 3 }, BAD_EXPIRE_COUNT)?;
@@ -239,11 +244,13 @@ pub(crate) fn hpttl(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn hexpiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
-    write_expiry(s, args, |at, _| at.div_ceil(1_000))
+    let lead = s.lead();
+    write_expiry(s, args, |at, _| lead.to_wall(at).div_ceil(1_000))
 }
 
 pub(crate) fn hpexpiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
-    write_expiry(s, args, |at, _| at)
+    let lead = s.lead();
+    write_expiry(s, args, |at, _| lead.to_wall(at))
 }
 
 // ---- HSETEX, HGETEX, HGETDEL --------------------------------------------------------------------
@@ -343,7 +350,7 @@ impl<'a> Options<'a> {
                     if value < 0 {
                         return Err(NEGATIVE_TIME);
                     }
-                    let at = unit.expiry(value, s.time_ms()).map(|expiry| expiry.at_ms);
+                    let at = unit.expiry(value, s).map(|expiry| expiry.at_ms);
                     let at = at.filter(|at| *at < MAX_EXPIRY_MS).ok_or_else(|| {
                         command_error_with(format!(
                             "ERR invalid expire time in '{command}' command"

@@ -129,7 +129,7 @@ fn expire_with(s: &mut Context, args: Args<'_>, unit: Unit, command: &str) -> Co
     let options = ExpireOptions::read(args.from(3))?;
     let value = int(args.get(2))?;
     let now = s.time_ms();
-    let Some(expiry) = unit.expiry(value, now) else {
+    let Some(expiry) = unit.expiry(value, s) else {
         return Err(command_error_with(format!(
             "ERR invalid expire time in '{command}' command"
         )));
@@ -224,11 +224,15 @@ pub(crate) fn pttl(s: &mut Context, args: Args<'_>) -> CommandResult {
 }
 
 pub(crate) fn expiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
-    expiry_of(s, args, |at, _| at.saturating_add(500) / 1_000)
+    let lead = s.lead();
+    expiry_of(s, args, |at, _| {
+        lead.to_wall(at).saturating_add(500) / 1_000
+    })
 }
 
 pub(crate) fn pexpiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
-    expiry_of(s, args, |at, _| at)
+    let lead = s.lead();
+    expiry_of(s, args, |at, _| lead.to_wall(at))
 }
 
 pub(crate) fn persist(s: &mut Context, args: Args<'_>) -> CommandResult {

@@ -41,7 +41,7 @@ impl Unit {
     pub(crate) fn at(
         self,
         text: &[u8],
-        now_ms: u64,
+        context: &Context,
         command: &str,
     ) -> Result<Expiry, CommandError> {
         let invalid =
@@ -50,11 +50,11 @@ impl Unit {
         if value <= 0 {
             return Err(invalid());
         }
-        self.expiry(value, now_ms).ok_or_else(invalid)
+        self.expiry(value, context).ok_or_else(invalid)
     }
 
     /// Converts a number to an expiry, which is in the past if the number is negative. Returns `None` on overflow.
-    pub(crate) fn expiry(self, value: i64, now_ms: u64) -> Option<Expiry> {
+    pub(crate) fn expiry(self, value: i64, context: &Context) -> Option<Expiry> {
         let ms = if self.seconds {
             value.checked_mul(1_000)?
         } else {
@@ -62,8 +62,9 @@ impl Unit {
         };
         let ms_from_now = u64::try_from(ms).unwrap_or(0);
         if !self.relative {
-            return Some(Expiry::at(ms_from_now));
+            return Some(Expiry::at(context.lead().to_store(ms_from_now)));
         }
+        let now_ms = context.time_ms();
         let at = ms.checked_add(now_ms as i64)?;
         Some(match ms {
             1.. => Expiry::after(ms_from_now, now_ms),
@@ -189,7 +190,7 @@ impl<'a> SetOptions<'a> {
 
     fn expires_at(&self, s: &Context, command: &str) -> Result<Option<Expiry>, CommandError> {
         match self.expiry {
-            Some((unit, text)) => unit.at(text, s.time_ms(), command).map(Some),
+            Some((unit, text)) => unit.at(text, s, command).map(Some),
             None => Ok(None),
         }
     }
@@ -284,7 +285,7 @@ fn set_expiring(s: &mut Context, args: Args<'_>, seconds: bool, command: &str) -
         seconds,
         relative: true,
     };
-    let expires_at = unit.at(args.get(2), s.time_ms(), command)?;
+    let expires_at = unit.at(args.get(2), s, command)?;
     blind_set(s, args.get(1), args.get(3), Some(expires_at))
 }
 

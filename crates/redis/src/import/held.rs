@@ -113,7 +113,7 @@ fn release_keys(s: &mut Context, from: &[u8]) -> Result<Page, CommandError> {
         if let Some(found) = s.fetch_metadata(&key)?
             && let Some(expiry) = found.expiry.filter(|expiry| HELD.contains(&expiry.at_ms))
         {
-            match release(expiry.at_ms) {
+            match s.lead().to_store(release(expiry.at_ms)) {
                 at if at <= s.time_ms() => s.delete_found(&key, &found)?,
                 at => s.set_expiry(&key, Some(Expiry::at(at)))?,
             }
@@ -215,7 +215,7 @@ fn release_field(s: &mut Context, (key, field): (&[u8], &[u8]), held_ms: u64) ->
     }
     let value = field::value_of(&stored, 0).unwrap_or_default().to_vec();
     match release(held_ms) {
-        at if at <= s.time_ms() => drop(fields.remove(s, field)?),
+        at if s.lead().to_store(at) <= s.time_ms() => drop(fields.remove(s, field)?),
         at => field::put_expiring(s, &mut fields, &(field.to_vec(), value, Some(at)))?,
     }
     fields.store(s)

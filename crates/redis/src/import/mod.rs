@@ -183,6 +183,7 @@ fn apply_records(s: &mut Context, batch: &[u8]) -> CommandResult {
                 }
                 s.ns.need(Right::Write, key)?;
                 let payload = batch::payload_of(encoded);
+                let expires_at_ms = expires_at_ms.map(|at| s.lead().to_store(at));
                 let expiry = expires_at_ms.map(Expiry::at);
                 // Like a plain `SET`, a new value does not read its key. Garbage collection deletes the old subkeys.
                 if expires_at_ms.is_some_and(|at| at <= s.time_ms()) {

@@ -136,7 +136,7 @@ pub(crate) fn restore(s: &mut Context, args: Args<'_>) -> CommandResult {
     let now = s.time_ms();
     let expiry = match ttl {
         0 => None,
-        ttl if absolute => Some(Expiry::at(ttl as u64)),
+        ttl if absolute => Some(Expiry::at(s.lead().to_store(ttl as u64))),
         ttl => Some(Expiry::after(ttl as u64, now)),
     };
     if let Some(old) = &old {

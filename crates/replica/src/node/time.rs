@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use firn_engine::ExpiryHold;
 use firn_io::exec::Priority;
+use firn_io::lead::Lead;
 use futures_util::StreamExt;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
@@ -48,6 +49,11 @@ impl Node {
         self.inner.time.now_micros().unwrap_or(0).max(applied)
     }
 
+    /// How far cluster time is ahead of the wall clocks.
+    pub fn lead(&self) -> Lead {
+        self.inner.time.lead(self.inner.machine.time_ms())
+    }
+
     /// The time that a log entry would get from this node now, in Unix milliseconds.
     pub fn next_entry_time_ms(&self) -> u64 {
         self.inner.entry_time_ms(self.inner.time_ms())
@@ -75,18 +81,27 @@ impl Inner {
 
     /// Handles a time request. `leader_time` is the sender's cluster time, if it knows it.
     pub(super) async fn handle_time_request(&self, leader_time: Option<u64>) -> Response {
+        self.adopt_time(leader_time, None).await;
+        let (mut wall_ms, time_ms) = self.local_clocks();
+        if let Some(time_ms) = time_ms
+            && matches!(self.leader(), Leader::Me)
+        {
+            wall_ms = time_ms.saturating_sub(self.time.lead(0).ms());
+        }
+        Response::Time { wall_ms, time_ms }
+    }
+
+    async fn adopt_time(&self, leader_time: Option<u64>, wall_ms: Option<u64>) {
         // The current leader ignores a stale leader's time.
         if let Some(time_ms) = leader_time
             && !matches!(self.leader(), Leader::Me)
         {
-            self.time.sync_from_leader(time_ms);
+            self.time.sync_from_leader(time_ms, wall_ms);
             self.save_clock_offset().await;
         }
-        let (wall_ms, time_ms) = self.local_clocks();
-        Response::Time { wall_ms, time_ms }
     }
 
-    /// Adopts the leader's time, if it answers and knows it.
+    /// Adopts the leader's time and its lead, if it answers and knows them.
     async fn ask_for_time(&self, leader: &Peer) {
         let request = Request::Time(None).encode().into();
         let time_limit = self.options.timing.election_max;
@@ -95,9 +110,9 @@ impl Inner {
             .transport
             .call(leader, Class::Urgent, request, time_limit);
         if let Ok(bytes) = call.await
-            && let Ok(Response::Time { time_ms, .. }) = Response::decode(&bytes)
+            && let Ok(Response::Time { wall_ms, time_ms }) = Response::decode(&bytes)
         {
-            self.handle_time_request(time_ms).await;
+            self.adopt_time(time_ms, Some(wall_ms)).await;
         }
     }
 
@@ -353,21 +368,19 @@ pub(super) async fn sync_time(inner: Arc<Inner>) {
     join(lead_time(&inner), follow_time(&inner)).await;
 }
 
-/// Asks the leader for cluster time, on a node that has just started and on a learner, to which the leader does not
-/// send it. Reads on these nodes need the time to recognize expired keys.
+/// Asks the leader for cluster time and its lead. Reads need the time to recognize expired keys, and requests with an
+/// absolute expiry need the lead.
 async fn follow_time(inner: &Inner) {
     while !inner.is_closed.load(Ordering::Acquire) {
-        let is_known = || inner.time.now_ms().is_some();
-        sleep(if is_known() {
-            SYNC_INTERVAL
-        } else {
+        let is_urgent = inner.time.now_ms().is_none() && inner.machine.may_expire();
+        sleep(if is_urgent {
             ASK_INTERVAL
+        } else {
+            SYNC_INTERVAL
         })
         .await;
-        if inner.machine.may_expire()
-            && let Leader::Other(leader) = inner.leader()
+        if let Leader::Other(leader) = inner.leader()
             && !inner.lacks_ttl_support(leader.id)
-            && !(is_known() && inner.status().voters().contains(&inner.id))
         {
             inner.ask_for_time(&leader).await;
         }

@@ -332,7 +332,7 @@ pub(crate) fn time(s: &mut Session, _: Args<'_>) -> CommandResult {
     let micros = match of_transaction {
         Some(micros) => micros,
         None if s.store().lacks_time() => s.store().clock().unix_micros(),
-        None => s.kv().unique_time_micros(),
+        None => s.kv().unique_time().wall_micros,
     };
     s.multi.time_micros = Some(micros);
     s.out.time(micros);

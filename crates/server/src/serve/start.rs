@@ -227,11 +227,6 @@ async fn open_store(
     let options = engine_options(config);
     let dir_guard = DirGuard::new(env.fs, &config.data_dir);
     env.fs = Arc::clone(&dir_guard.fs) as _;
-    let wall_clock_env = env.clone();
-    if config.peer_addr.is_none() {
-        // Standalone only: cluster nodes agree on their own clock.
-        env.clock = Arc::new(StableClock::new(env.clock));
-    }
     let tasks = TaskHealth::new(Arc::clone(&env.clock));
     let parts = Parts {
         clock: Arc::clone(&env.clock),
@@ -261,7 +256,12 @@ async fn open_store(
         core.serve_forwarded();
         (core, Some(cluster))
     } else {
-        let env_of_db = env.clone();
+        // A cluster's nodes agree on their own time instead.
+        let clock = StableClock::resume(Arc::clone(&env.clock), &*env.fs, &config.data_dir);
+        let env_of_db = Env {
+            clock: Arc::new(clock),
+            ..env.clone()
+        };
         let dir = config.data_dir.clone();
         check_standalone(&env, &dir)?;
         let open = move || Db::open_with(env_of_db, dir, options);
@@ -276,7 +276,7 @@ async fn open_store(
         (core, None)
     };
     dir_guard.fs.arm();
-    let backups = Backups::new(&wall_clock_env, config, &core, cluster.as_ref());
+    let backups = Backups::new(&env, config, &core, cluster.as_ref());
     let backups = backups.map_err(ServeError::Config)?;
     let disk = DataDisk::new(Arc::clone(&env.fs), config.data_dir.clone());
     let metrics = Metrics::new(

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_io::lead::Lead;
 use firn_kv::chunk::EntryChunk;
 use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::{Detail, TypedValues};
@@ -145,6 +146,7 @@ pub struct RangeScan<S> {
     /// Whether a limit has ended the scan before the end of its range.
     has_more: bool,
     pub(super) time: ReadTime,
+    lead: Lead,
     expiry_wait: ExpiryWait,
     entries_left: u64,
     bytes_left: u64,
@@ -180,6 +182,7 @@ impl<S: Sink> RangeScan<S> {
             hash: query.fingerprint.then(EntryHash::default),
             has_more: false,
             time: store.read_time(query.consistency),
+            lead: store.lead(),
             expiry_wait: ExpiryWait::NotNeeded,
             entries_left: query.limit.unwrap_or(u64::MAX),
             bytes_left: query.max_bytes.unwrap_or(u64::MAX),
@@ -383,6 +386,11 @@ impl<S: Sink> RangeScan<S> {
                 break;
             }
             let mut dumped = Vec::new();
+            // Fetched entries were converted by the store that has them.
+            let lead = match self.source {
+                Source::Local(_) => self.lead,
+                _ => Lead::default(),
+            };
             let entry = match &mut self.source {
                 Source::Local(local) => {
                     let LocalSource {
@@ -435,7 +443,8 @@ impl<S: Sink> RangeScan<S> {
             if let Some(open) = &self.unfinished
                 && entry.is_none_or(|entry| entry.key != open.next.key)
             {
-                self.sink.entry(open.entry(&open.next.withdrawal()))?;
+                let withdrawal = open.next.withdrawal();
+                self.sink.entry(open.entry(&withdrawal).shown_with(lead))?;
                 self.count += 1;
                 if entry.is_none() {
                     self.unfinished = None;
@@ -463,7 +472,7 @@ impl<S: Sink> RangeScan<S> {
                     self.next_cursor = self.cursor();
                     return Err(error);
                 }
-                self.sink.entry(entry)?;
+                self.sink.entry(entry.shown_with(lead))?;
             }
             self.bytes_left = self.bytes_left.saturating_sub(bytes);
             self.count += 1;
@@ -496,7 +505,7 @@ impl<S: Sink> RangeScan<S> {
                 return Ok(false);
             }
             if !self.query.count_only {
-                self.sink.entry(entry)?;
+                self.sink.entry(entry.shown_with(self.lead))?;
             }
             self.bytes_left -= bytes;
             self.entries_left -= 1;

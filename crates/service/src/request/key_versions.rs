@@ -1,6 +1,7 @@
 //! Reads the versions and expiry times of keys, which client-side caching needs before it can track their changes.
 
 use bytes::Bytes;
+use firn_kv::chunk::KeyValue;
 use firn_store::access::Right;
 use firn_store::backend::{Consistency, ScopedNamespace};
 use firn_store::error::Result;
@@ -8,7 +9,7 @@ use firn_store::error::Result;
 use crate::service::Service;
 
 impl Service {
-    /// The version (0: none) and the expiry time of each key, from its owner.
+    /// The version (0: none) and the expiry time of each key, from its owner. The time is one of this store.
     ///
     /// # Errors
     /// Permission denied, key too large, or a shard is unavailable.
@@ -28,8 +29,13 @@ impl Service {
             Consistency::Linearizable,
         );
         let found = found.await?.into_iter();
+        let lead = self.store().lead();
+        let describe = |entry: KeyValue| {
+            let expires_at_ms = entry.expires_at_ms.map(|wall_ms| lead.to_store(wall_ms));
+            (entry.version, expires_at_ms)
+        };
         Ok(found
-            .map(|it| it.map_or((0, None), |it| (it.version, it.expires_at_ms)))
+            .map(|entry| entry.map_or((0, None), describe))
             .collect())
     }
 }

@@ -135,8 +135,9 @@ impl Service {
             .need(Right::Read, &key)?;
         if !self.store().is_sharded() {
             let key = key.clone();
-            let work = move |_: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
-                read_content(db, ns, &key, first)
+            let work = move |core: &Core, db: &Db, ns: &Namespace, first: &FirstDeadline| {
+                let found = read_content(db, ns, &key, first)?;
+                Ok(found.map(|found| found.shown_by(core.store())))
             };
             let read = self.read_consistently(namespace, consistency, 1, work);
             let entry = read.await;
@@ -404,7 +405,7 @@ impl Core {
             spend(cost::ENTRY + cost::bytes(entry_bytes))?;
             bytes += entry_bytes as u64;
             check_reply_bytes(self.store().limits(), bytes)?;
-            found.push(content);
+            found.push(content.map(|content| content.shown_by(self.store())));
         }
         Ok(found)
     }

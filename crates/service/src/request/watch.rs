@@ -232,6 +232,11 @@ impl<S: Sink> Feed<S> {
                 return Err(Error::new(Code::VersionTooOld, detail));
             }
             let mut change = event.change;
+            if let Change::Put { expires_at_ms, .. } = &mut change
+                && self.sink.due_ms().is_none()
+            {
+                *expires_at_ms = self.core.store().show_expiry(*expires_at_ms);
+            }
             let mut kind = None;
             let string;
             if let Change::Put { key, value, .. } = &mut change
@@ -433,7 +438,7 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
     let mut last_sent = Instant::now();
     let mut cut_off = cut_off(&core.store().backend);
     feed.memory = Memory::Counted;
-    let mut times = TimeReports::new(feed.sink.wants_time(), heartbeat);
+    let mut times = TimeReports::new(core.store(), feed.sink.wants_time(), heartbeat);
     loop {
         if times.begin(core.store()) && !feed.aim_at_present().await {
             times.postpone();
@@ -474,6 +479,11 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
         if let Err(refused) = feed.permit.renew(core.store().access()) {
             while feed.sink.take().is_some() {}
             feed.sink.failed(refused);
+            send(&mut feed, chunks).await;
+            return None;
+        }
+        if !has_ended && let Err(error) = times.check_clock(core.store()) {
+            feed.sink.failed(error);
             send(&mut feed, chunks).await;
             return None;
         }

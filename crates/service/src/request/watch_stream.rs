@@ -179,7 +179,7 @@ async fn stream_shards<S: StreamEncoder>(
     send(&mut feed.sink, chunks).await?;
     let mut last_sent = Instant::now();
     let mut cut_off = cut_off(&core.store().backend);
-    let mut times = TimeReports::new(feed.sink.wants_time(), heartbeat);
+    let mut times = TimeReports::new(core.store(), feed.sink.wants_time(), heartbeat);
     let failure = loop {
         if times.begin(core.store()) {
             feed.begin_catching_up(true);
@@ -190,6 +190,9 @@ async fn stream_shards<S: StreamEncoder>(
             Ok(is_waiting) => is_waiting,
             Err(error) => break Some(error),
         };
+        if let Err(error) = times.check_clock(core.store()) {
+            break Some(error);
+        }
         let unreachable_at = feed.next_unreachable_at();
         let is_idle = last_sent.elapsed() >= heartbeat && feed.sink.waiting_bytes() == 0;
         let mut time_ms = None;

@@ -3,10 +3,16 @@
 //! The time is read first. The watch then catches up with all acknowledged writes, and only then reports that time. So
 //! a client that drops keys that have expired by the reported time has already seen every write that extended a TTL,
 //! however far the watch was behind.
+//!
+//! Clients get times of the wall clock. When that clock is set back, the [lead](firn_io::lead) of the store changes,
+//! and the expiry times that a client has kept no longer fit the reports. The watch then tells it to read again.
 
 use std::time::Duration;
 
+use firn_api::code::Code;
+use firn_io::lead::Lead;
 use firn_store::Store;
+use firn_store::error::{Error, Result};
 use tokio::time::{Instant, sleep_until};
 
 /// The reports of one watch.
@@ -16,14 +22,17 @@ pub(super) struct TimeReports {
     due_at: Option<Instant>,
     /// The time of the report that has begun, in Unix milliseconds.
     pending_ms: Option<u64>,
+    /// The store's lead at the last check.
+    lead: Lead,
 }
 
 impl TimeReports {
-    pub(super) fn new(is_wanted: bool, interval: Duration) -> Self {
+    pub(super) fn new(store: &Store, is_wanted: bool, interval: Duration) -> Self {
         Self {
             interval,
             due_at: is_wanted.then(Instant::now),
             pending_ms: None,
+            lead: store.lead(),
         }
     }
 
@@ -33,8 +42,23 @@ impl TimeReports {
             return false;
         }
         self.due_at = Some(Instant::now() + self.interval);
-        self.pending_ms = store.known_time_ms();
+        let lead = self.lead;
+        self.pending_ms = store.known_time_ms().map(|now_ms| lead.to_wall(now_ms));
         self.pending_ms.is_some()
+    }
+
+    /// Fails if the client wants reports, and the wall clock was set since the last call.
+    pub(super) fn check_clock(&mut self, store: &Store) -> Result<()> {
+        if self.due_at.is_none() {
+            return Ok(());
+        }
+        let earlier = std::mem::replace(&mut self.lead, store.lead());
+        if self.lead.has_jumped_since(earlier) {
+            let detail = "the clock was set, which has shifted all expiry times; read the current state, and start a \
+                          new watch";
+            return Err(Error::new(Code::VersionTooOld, detail));
+        }
+        Ok(())
     }
 
     /// Ends the report that has begun, if any, and returns its time.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_io::lead::Lead;
 use firn_replica::shard::ShardId;
 use firn_replica::tasks::join_all;
 use firn_replica::transport::BoxFuture;
@@ -113,6 +114,21 @@ impl Agreement {
             self.rpc.link(shard, |link| link.clocks = reading);
             Ok(reading)
         })
+    }
+
+    /// How far another shard's time is ahead of the wall clock. Two clocks must both say so, because either may be
+    /// wrong: that of its leader, and the median of this shard.
+    pub(crate) async fn lead_of(&self, shard: ShardId) -> Result<Lead> {
+        let Some(other) = self.clocks_of(shard).await? else {
+            return Ok(Lead::default());
+        };
+        let own = self.own_clocks();
+        let difference_ms = other.time_origin_ms - own.time_origin_ms;
+        let over_its_wall = other.time_origin_ms - other.wall_origin_ms;
+        let over_our_wall = difference_ms.saturating_add_unsigned(self.store.lead_ms());
+        let ahead_ms = over_its_wall.min(over_our_wall).max(0);
+        let now_ms = self.store.time_ms().saturating_add_signed(difference_ms);
+        Ok(Lead::new(now_ms, ahead_ms.unsigned_abs()))
     }
 
     /// Waits until every key that has expired in this shard has also expired in `target`, where expiry times are

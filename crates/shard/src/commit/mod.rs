@@ -32,6 +32,7 @@ use firn_store::Store;
 use firn_store::dedup::Slots;
 use parking_lot::Mutex;
 
+use crate::agreement::Agreement;
 use crate::commit::contention::Contention;
 use crate::commit::tickets::Tickets;
 use crate::members::Members;
@@ -49,6 +50,7 @@ pub struct Committer {
     members: Arc<Members>,
     rpc: Arc<Rpc>,
     router: Arc<Router>,
+    agreement: Arc<Agreement>,
     tickets: Tickets,
     contention: Contention,
     slots: Slots,
@@ -64,6 +66,7 @@ impl Committer {
         indexes: &Arc<dyn Indexes>,
         rpc: &Arc<Rpc>,
         router: &Arc<Router>,
+        agreement: &Arc<Agreement>,
     ) -> Arc<Self> {
         Arc::new(Self {
             kv: Arc::clone(kv),
@@ -73,6 +76,7 @@ impl Committer {
             members: Arc::clone(&rpc.members),
             rpc: Arc::clone(rpc),
             router: Arc::clone(router),
+            agreement: Arc::clone(agreement),
             tickets: Tickets::default(),
             contention: Contention::default(),
             slots: Slots::default(),

@@ -178,6 +178,7 @@ impl Committer {
         }
         let operations = batch.len();
         let mut shares = self.router.split(batch)?;
+        self.convert_expiries(&mut shares).await?;
         if shares.len() == 1
             && let Some((shard, mut share)) = shares.pop_first()
         {
@@ -210,6 +211,19 @@ impl Committer {
             Ok(versions)
         });
         committed.await.map_err(|_| unacknowledged(None))?
+    }
+
+    /// Converts the absolute expiry times of a plain batch from this shard's [lead](firn_io::lead) to their owners'.
+    async fn convert_expiries(&self, shares: &mut BTreeMap<ShardId, Share>) -> Result<()> {
+        let own_shard = self.members.shard_state()?.identity.shard;
+        for (&shard, Share { part, .. }) in shares {
+            if shard != own_shard && part.has_absolute_expiry() {
+                let theirs = self.agreement.lead_of(shard).await?;
+                let ours = self.store.lead();
+                part.convert_expiries(&|at_ms| theirs.to_store(ours.to_wall(at_ms)));
+            }
+        }
+        Ok(())
     }
 
     /// Adds the versions that other shards assigned to the stored results of idempotent requests. If that fails, a

@@ -185,12 +185,16 @@ impl Part {
 
     /// Adds `by_ms` to each absolute expiry time. A time to live is left unchanged.
     pub fn shift_expiries(&mut self, by_ms: i64) {
-        if by_ms == 0 {
-            return;
-        }
+        self.convert_expiries(&|at_ms| at_ms.saturating_add_signed(by_ms));
+    }
+
+    /// Replaces each absolute expiry time.
+    pub(crate) fn convert_expiries(&mut self, convert: &dyn Fn(u64) -> u64) {
         for operation in &mut self.operations {
-            if let Some(at_ms) = operation.absolute_expiry_ms() {
-                let shifted = at_ms.saturating_add_signed(by_ms).to_le_bytes();
+            if let Some(at_ms) = operation.absolute_expiry_ms()
+                && convert(at_ms) != at_ms
+            {
+                let shifted = convert(at_ms).to_le_bytes();
                 operation.value = [&shifted, &operation.value[EXPIRY_BYTES..]].concat().into();
             }
         }

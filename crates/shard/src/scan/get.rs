@@ -186,7 +186,7 @@ impl Scanner {
             }
             require_content(entry.as_ref())?;
             if store.confirm_read(&point).await? {
-                return Ok(entry);
+                return Ok(entry.map(|found| found.shown_by(&self.store)));
             }
             attempt += 1;
         }

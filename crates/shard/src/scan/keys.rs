@@ -285,6 +285,9 @@ impl Scanner {
                 entry.take_if(|_| lapsed.contains_key(&key[..]));
             }
         }
+        for entry in found.entries.iter_mut().flatten() {
+            entry.expires_at_ms = self.store.show_expiry(entry.expires_at_ms);
+        }
         Ok(Some(found))
     }
 

@@ -219,13 +219,15 @@ impl Scanner {
             }
             let mut read = source.read(key, call.max_value_bytes);
             nanos += cost::LOOKUP;
-            match &read {
+            match &mut read {
                 QuickRead::Found(Content { entry, .. }) => {
                     found_bytes += entry.value.len();
                     nanos += cost::bytes(entry.value.len());
+                    let deadline_ms = entry.expires_at_ms;
+                    entry.expires_at_ms = self.store.show_expiry(deadline_ms);
                     if self
                         .store
-                        .overdue_at(entry.expires_at_ms, call.consistency)
+                        .overdue_at(deadline_ms, call.consistency)
                         .is_some()
                     {
                         read = QuickRead::Unknown;

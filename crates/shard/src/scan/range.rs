@@ -20,6 +20,7 @@ use crate::routing::owners::Retry;
 use crate::scan::Scanner;
 use crate::scan::cut::PinnedState;
 use crate::scan::permits::ReadPermit;
+pub use crate::scan::read::ScanReader;
 use crate::scan::read::{Portion, ReadAloneCall, ReadCall, Selection};
 
 /// The most spans in one request.
@@ -64,7 +65,8 @@ impl Selection {
         if had_parts {
             self.detail = Detail::Values;
         }
-        std::mem::take(&mut self.holds_expiry) || had_parts
+        let reader = std::mem::replace(&mut self.reader, ScanReader::Client);
+        reader != ScanReader::Client || had_parts
     }
 }
 
@@ -82,7 +84,7 @@ impl ShardedScan {
             detail: self.detail,
             demand,
             next_part: None,
-            holds_expiry: self.reader == ScanReader::ExpiryHolder,
+            reader: self.reader,
         }
     }
 
@@ -374,17 +376,6 @@ pub struct ShardedScan {
     pub is_page: bool,
     /// Who reads.
     pub reader: ScanReader,
-}
-
-/// Who reads a [`ShardedScan`]. That decides who removes overdue keys, whose expiry time has passed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScanReader {
-    /// A client's range request. With [`ShardedEntries::Local`], the caller must remove overdue keys itself.
-    Client,
-    /// A transaction. It never gets a local snapshot, only fetched entries, from which overdue keys are removed.
-    Transaction,
-    /// A transaction that holds expiry back. It gets overdue keys too.
-    ExpiryHolder,
 }
 
 /// Fetches the entries of a stream from the nodes that have them.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use firn_engine::ScanOptions;
+use firn_io::lead::Lead;
 use firn_kv::chunk::{Demand, EntryChunk};
 use firn_kv::object::part::NextPart;
 use firn_kv::storage::segments::is_segmented;
@@ -27,6 +28,18 @@ use crate::scan::pins::Pin;
 /// A reply ends with the entry that brings it to this size.
 pub(super) const REPLY_BYTES: usize = 1 << 20;
 
+/// Who reads a range. That decides who removes overdue keys, whose expiry time has passed. A client gets expiry times
+/// of the wall clock, and a transaction gets them as they are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScanReader {
+    /// A client's range request. If it gets a local snapshot, the caller must remove overdue keys itself.
+    Client,
+    /// A transaction. It never gets a local snapshot, only fetched entries, from which overdue keys are removed.
+    Transaction,
+    /// A transaction that holds expiry back. It gets overdue keys too.
+    ExpiryHolder,
+}
+
 /// What to read. It is the last item of its message.
 #[derive(Clone, Debug)]
 pub struct Selection {
@@ -38,8 +51,7 @@ pub struct Selection {
     pub(super) demand: Demand,
     /// With [`Detail::Parts`], where to continue the first key.
     pub(super) next_part: Option<NextPart>,
-    /// Whether the reader is a transaction that holds expiry back, and so must not wait for it.
-    pub(super) holds_expiry: bool,
+    pub(super) reader: ScanReader,
 }
 
 /// The last two fields are sent only where they matter, so that all other requests are encoded as in earlier releases.
@@ -53,8 +65,9 @@ impl Wire for Selection {
         if self.detail == Detail::Parts {
             self.next_part.put(out);
         }
-        if self.holds_expiry {
-            self.holds_expiry.put(out);
+        if self.reader != ScanReader::Client {
+            let holds_expiry = self.reader == ScanReader::ExpiryHolder;
+            holds_expiry.put(out);
         }
     }
 
@@ -66,12 +79,19 @@ impl Wire for Selection {
             detail: Wire::get(r)?,
             demand: Wire::get(r)?,
             next_part: None,
-            holds_expiry: false,
+            reader: ScanReader::Client,
         };
         if selection.detail == Detail::Parts {
             selection.next_part = Wire::get(r)?;
         }
-        selection.holds_expiry = !r.is_empty() && bool::get(r)?;
+        if !r.is_empty() {
+            let holds_expiry = bool::get(r)?;
+            selection.reader = if holds_expiry {
+                ScanReader::ExpiryHolder
+            } else {
+                ScanReader::Transaction
+            };
+        }
         Some(selection)
     }
 }
@@ -294,6 +314,10 @@ impl Scanner {
         let snapshot = pin.snapshot_of(&selection.namespace)?;
         let mut typed = TypedValues::new(&self.kv, caller, &scoped, snapshot, selection.detail);
         let mut portions = Vec::new();
+        let lead = match selection.reader {
+            ScanReader::Client => self.store.lead(),
+            ScanReader::Transaction | ScanReader::ExpiryHolder => Lead::default(),
+        };
         let mut demand = selection.demand;
         let mut room = REPLY_BYTES;
         for span in selection.spans.iter().take_while(|span| !span.is_empty()) {
@@ -344,10 +368,12 @@ impl Scanner {
                         None => continue,
                     },
                 };
-                if pin.time.is_past(entry.expires_at_ms) && !selection.holds_expiry {
+                if pin.time.is_past(entry.expires_at_ms)
+                    && selection.reader != ScanReader::ExpiryHolder
+                {
                     overdue.insert(entry.key.to_vec(), entry.expires_at_ms);
                 }
-                chunk.push(entry);
+                chunk.push(entry.shown_with(lead));
                 let has_more_parts = NextPart::after(&entry).is_some();
                 let is_full = demand.after(&chunk).is_met() || chunk.encoded_bytes() >= room;
                 if has_more_parts || is_full {

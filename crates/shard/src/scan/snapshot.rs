@@ -321,6 +321,7 @@ impl Scanner {
         let snapshot = data.snapshot.clone();
         let mut typed =
             TypedValues::new(&self.kv, caller, &data.scoped, snapshot, selection.detail);
+        let lead = self.store.lead();
         let mut chunk = EntryChunk::default();
         while let Some(entry) = iter.next()? {
             let mut dumped = Vec::new();
@@ -331,7 +332,7 @@ impl Scanner {
             let Some(entry) = typed.resolve(entry, from, &mut dumped)? else {
                 continue;
             };
-            chunk.push(entry);
+            chunk.push(entry.shown_with(lead));
             let is_full =
                 selection.demand.after(&chunk).is_met() || chunk.encoded_bytes() >= REPLY_BYTES;
             if is_full || NextPart::after(&entry).is_some() {

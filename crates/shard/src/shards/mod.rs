@@ -102,7 +102,7 @@ impl Shards {
         let rpc = Rpc::new(&store, &stats, &members);
         let router = Router::new(&rpc);
         let agreement = Agreement::new(&rpc, &router);
-        let committer = Committer::new(&kv, &indexes, &rpc, &router);
+        let committer = Committer::new(&kv, &indexes, &rpc, &router, &agreement);
         let scanner = Scanner::new(&kv, &rpc, &router, &committer);
         let catalog = Catalog::new(&rpc, &agreement, &committer);
         let mover = Mover::new(&indexes, &rpc, &router, &agreement, &committer, &catalog);

@@ -198,6 +198,15 @@ wire_struct!(ChangePage {
 });
 
 impl ChangePage {
+    pub(super) fn changes_mut(&mut self) -> impl Iterator<Item = &mut KeyChange> {
+        self.items
+            .iter_mut()
+            .filter_map(|item| match &mut item.event {
+                Event::Change { change } => Some(change),
+                _ => None,
+            })
+    }
+
     /// The size of all values, in bytes.
     pub(super) fn value_bytes(&self) -> usize {
         let value_bytes = |item: &Item| match &item.event {
@@ -248,6 +257,19 @@ impl Serve for ChangesCall {
     type Server = Watcher;
 
     async fn serve(self, watcher: &Arc<Watcher>) -> Result<Self::Reply> {
+        let mut page = self.stored_changes(watcher).await?;
+        for change in page.changes_mut() {
+            if let Operation::Put { expires_at_ms, .. } = &mut change.operation {
+                *expires_at_ms = watcher.store.show_expiry(*expires_at_ms);
+            }
+        }
+        Ok(page)
+    }
+}
+
+impl ChangesCall {
+    /// Reads the page, with expiry times as they are stored.
+    pub(super) async fn stored_changes(self, watcher: &Watcher) -> Result<ChangePage> {
         let is_confirmed = matches!(self.mode, Mode::Current { .. });
         let page = self.read(watcher).await;
         let page = page.map_err(|error| watcher.store.explain_closed(error))?;
@@ -256,9 +278,7 @@ impl Serve for ChangesCall {
         }
         Ok(page)
     }
-}
 
-impl ChangesCall {
     async fn read(self, watcher: &Watcher) -> Result<ChangePage> {
         if matches!(self.mode, Mode::Wait) {
             *watcher.served_at.lock() = Some(watcher.store.clock().monotonic());

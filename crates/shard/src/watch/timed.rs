@@ -11,7 +11,7 @@ use firn_store::error::Result;
 
 use crate::rpc::message::{Serve, call, kind};
 use crate::watch::Watcher;
-use crate::watch::changes::{ChangePage, ChangesCall, Event, KeyChange, Mode};
+use crate::watch::changes::{ChangePage, ChangesCall, Mode};
 
 call! {
     /// A [`ChangesCall`] whose reply also has the time of each change, and the horizon before the page was read.
@@ -26,15 +26,6 @@ call! {
     is_served_while_stopping: true,
 }
 
-fn changes_of(page: &mut ChangePage) -> impl Iterator<Item = &mut KeyChange> {
-    page.items
-        .iter_mut()
-        .filter_map(|item| match &mut item.event {
-            Event::Change { change } => Some(change),
-            _ => None,
-        })
-}
-
 impl Serve for TimedChangesCall {
     type Server = Watcher;
 
@@ -44,8 +35,10 @@ impl Serve for TimedChangesCall {
             backend.expire_due_keys(self.due_ms).await;
         }
         let horizon_ms = backend.expiry_horizon_ms();
-        let mut page = self.call.serve(watcher).await?;
-        let times = changes_of(&mut page).map(|change| change.time_ms.0.unwrap_or(0));
+        let mut page = self.call.stored_changes(watcher).await?;
+        let times = page
+            .changes_mut()
+            .map(|change| change.time_ms.0.unwrap_or(0));
         let times = times.collect();
         Ok((page, (times, horizon_ms)))
     }
@@ -70,7 +63,7 @@ impl Watcher {
             }
             Err(error) => return Err(error),
         };
-        for (change, time_ms) in changes_of(&mut page).zip(times) {
+        for (change, time_ms) in page.changes_mut().zip(times) {
             change.time_ms.0 = Some(time_ms);
         }
         page.horizon_ms.0 = Some(horizon_ms);

@@ -34,6 +34,7 @@ use firn_engine::{
     Commit, DEFAULT_NAMESPACE, Db, Entry, EntryPart, ExpiryHold, Namespace, Scan, ScanOptions,
     SelectPart, SeqNo,
 };
+use firn_io::lead::Lead;
 use firn_replica::index_marks::Coverage;
 use firn_replica::node::{CallHandler, WriteGate, WriteHold};
 use firn_replica::shard::{Fence, ShardView};
@@ -101,6 +102,10 @@ pub trait Node: Replicator + fmt::Debug {
     /// Like [`Node::time_ms`], in microseconds.
     fn time_micros(&self) -> u64 {
         self.time_ms().saturating_mul(1_000)
+    }
+    /// How far the cluster's time is ahead of the wall clocks.
+    fn lead(&self) -> Lead {
+        Lead::default()
     }
     /// The time that a log entry would get from this node now, in Unix milliseconds.
     fn next_entry_time_ms(&self) -> u64 {
@@ -182,6 +187,10 @@ impl Node for firn_replica::Node {
 
     fn time_micros(&self) -> u64 {
         self.time_micros()
+    }
+
+    fn lead(&self) -> Lead {
+        self.lead()
     }
 
     fn next_entry_time_ms(&self) -> u64 {

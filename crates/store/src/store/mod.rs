@@ -33,6 +33,7 @@ use firn_engine::{Db, Durability};
 use firn_io::clock::Clock;
 use firn_io::exec::Executor;
 use firn_io::fs::Fs;
+use firn_io::lead::Lead;
 use firn_io::read_gate::ReadGate;
 use firn_io::rng::Entropy;
 use firn_replica::index_marks::Coverage;
@@ -294,7 +295,7 @@ impl Store {
         &self.pool
     }
 
-    /// The clock.
+    /// The machine's clock. Expiry goes by [`Store::time_ms`] instead.
     pub fn clock(&self) -> &dyn Clock {
         &*self.parts.clock
     }
@@ -304,11 +305,11 @@ impl Store {
         Arc::clone(&self.parts.clock)
     }
 
-    /// The time from which TTLs count, in Unix milliseconds: the cluster time, or the clock of a standalone server.
+    /// The time from which TTLs count, in Unix milliseconds: the cluster time, or that of a standalone server.
     #[inline]
     pub fn time_ms(&self) -> u64 {
         match &self.backend {
-            Backend::Local { .. } => self.clock().unix_ms(),
+            Backend::Local { db, .. } => db.clock().unix_ms(),
             Backend::Node(node) => node.time_ms(),
         }
     }
@@ -317,9 +318,42 @@ impl Store {
     #[inline]
     pub fn time_micros(&self) -> u64 {
         match &self.backend {
-            Backend::Local { .. } => self.clock().unix_micros(),
+            Backend::Local { db, .. } => db.clock().unix_micros(),
             Backend::Node(node) => node.time_micros(),
         }
+    }
+
+    /// How far [`Store::time_ms`] is ahead of the wall clock.
+    #[inline]
+    pub fn lead(&self) -> Lead {
+        match &self.backend {
+            Backend::Local { db, .. } => Lead::of(db.clock()),
+            Backend::Node(node) => node.lead(),
+        }
+    }
+
+    /// Like [`Store::lead`] in milliseconds, but quicker if the caller has just read the time.
+    #[inline]
+    pub fn lead_ms(&self) -> u64 {
+        match &self.backend {
+            Backend::Local { db, .. } => db.clock().lead_ms(),
+            Backend::Node(node) => node.lead().ms(),
+        }
+    }
+
+    /// Converts an expiry that a client has given to the store's time.
+    #[inline]
+    pub fn accept_expiry(&self, expiry: Expiry) -> Expiry {
+        match expiry.ttl_ms {
+            Some(_) => expiry,
+            None => Expiry::at(self.lead().to_store(expiry.at_ms)),
+        }
+    }
+
+    /// Converts a stored expiry time to the wall clock's time, for a client.
+    #[inline]
+    pub fn show_expiry(&self, expires_at_ms: Option<u64>) -> Option<u64> {
+        expires_at_ms.map(|at_ms| self.lead().to_wall(at_ms))
     }
 
     /// The current version, which `WATCH` records for an absent key. `None` while the cluster's format version allows a
@@ -334,7 +368,7 @@ impl Store {
     /// Like [`Store::time_ms`], but `None` until a cluster node has learned the time after its start.
     pub fn known_time_ms(&self) -> Option<u64> {
         match &self.backend {
-            Backend::Local { .. } => Some(self.clock().unix_ms()),
+            Backend::Local { db, .. } => Some(db.clock().unix_ms()),
             Backend::Node(node) => node.known_time_ms(),
         }
     }

@@ -80,7 +80,8 @@ pub trait Sink: Send + 'static {
         false
     }
     /// `None` unless the sink reports expired keys. Otherwise the latest expiry time that it tracks and that has
-    /// passed, in Unix milliseconds, or 0 if there is none.
+    /// passed, in Unix milliseconds, or 0 if there is none. Such a sink gets expiry times as they are stored, and any
+    /// other gets those of the wall clock.
     fn due_ms(&self) -> Option<u64> {
         None
     }

@@ -24,6 +24,7 @@ impl DataType for HashType {
     ) -> Result<Option<PartRead>, CommandError> {
         let hash = Fields(found);
         let now = txn.field_time_ms();
+        let lead = txn.lead();
         let mut fields = Vec::new();
         let mut has_expired_fields = false;
         let next = read_names(txn, &hash, from, |field, stored| {
@@ -33,7 +34,8 @@ impl DataType for HashType {
             };
             let is_admitted = size.admit(field.len() + value.len())?;
             if is_admitted {
-                fields.push((field.to_vec(), value.to_vec(), expiry_of(stored)));
+                let expires_at_ms = lead.show(expiry_of(stored));
+                fields.push((field.to_vec(), value.to_vec(), expires_at_ms));
             }
             Ok(is_admitted)
         })?;

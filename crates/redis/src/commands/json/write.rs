@@ -347,7 +347,9 @@ pub(crate) fn replace_key(context: &mut Context, args: Args<'_>) -> CommandResul
                 wanted_version = Some(number()?);
             }
             b"px" if expiry.is_none() => expiry = Some(Expiry::after(number()?, context.time_ms())),
-            b"pxat" if expiry.is_none() => expiry = Some(Expiry::at(number()?)),
+            b"pxat" if expiry.is_none() => {
+                expiry = Some(Expiry::at(context.lead().to_store(number()?)))
+            }
             _ => return Err(SYNTAX),
         }
     }

@@ -25,7 +25,7 @@ fn new_id(s: &Context, text: &[u8], last: Id) -> Result<Id, CommandError> {
     };
     let id = match text {
         b"*" => {
-            let now = s.time_ms();
+            let now = s.lead().to_wall(s.time_ms());
             let id = if now > last.ms {
                 Id { ms: now, seq: 0 }
             } else {

@@ -462,7 +462,10 @@ pub(crate) fn xclaim(s: &mut Context, args: Args<'_>) -> CommandResult {
             b"force" => forces = true,
             b"justid" => only_ids = true,
             b"idle" if has_value => delivered = time((now as i64).saturating_sub(number("IDLE")?)),
-            b"time" if has_value => delivered = time(number("TIME")?),
+            b"time" if has_value => {
+                let wall_ms = u64::try_from(number("TIME")?);
+                delivered = wall_ms.map_or(now, |ms| s.lead().to_store(ms).min(now));
+            }
             b"retrycount" if has_value => retry_count = u64::try_from(number("RETRYCOUNT")?).ok(),
             b"lastid" if has_value => group.last = group.last.max(Id::parse(value, 0)?),
             _ => {

@@ -120,11 +120,12 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
     s.out.number(consumers.values().map(|c| c.pending).sum());
     s.out.bulk(b"pending");
     s.out.array(pending.len());
+    let lead = s.lead();
     for (id, one) in &pending {
         s.out.array(4);
         s.out.bulk(&id.text());
         s.out.bulk(&one.consumer);
-        s.out.number(one.delivered_ms);
+        s.out.number(lead.to_wall(one.delivered_ms));
         s.out.number(one.delivery_count);
     }
     s.out.bulk(b"consumers");
@@ -140,9 +141,10 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
         s.out.bulk(b"name");
         s.out.bulk(name);
         s.out.bulk(b"seen-time");
-        s.out.number(consumer.seen_ms);
+        s.out.number(lead.to_wall(consumer.seen_ms));
         s.out.bulk(b"active-time");
-        s.out.int(consumer.active_ms.map_or(-1, |ms| ms as i64));
+        s.out
+            .int(consumer.active_ms.map_or(-1, |ms| lead.to_wall(ms) as i64));
         s.out.bulk(b"pel-count");
         s.out.number(consumer.pending);
         s.out.bulk(b"pending");
@@ -150,7 +152,7 @@ fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64
         for (id, one) in consumer_pending {
             s.out.array(3);
             s.out.bulk(&id.text());
-            s.out.number(one.delivered_ms);
+            s.out.number(lead.to_wall(one.delivered_ms));
             s.out.number(one.delivery_count);
         }
     }

@@ -2,5 +2,6 @@
 
 mod after_start;
 mod clock_skew;
+mod corrected_clocks;
 mod overdue;
 mod reclaim;

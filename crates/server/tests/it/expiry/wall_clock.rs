@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use firn_io::Env;
 use firn_io::clock::ManualClock;
+use firn_testkit::checks::absolute_times;
+use firn_testkit::checks::protocols::Protocols;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
 use firn_testkit::server::Running;
 
@@ -38,5 +40,74 @@ async fn a_brief_clock_jump_expires_no_keys() {
     assert_eq!(client.line("GET lock").await, bulk("me"));
     clock.advance(Duration::from_secs(60));
     assert_eq!(client.line("GET lock").await, Reply::Null);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clock_that_is_set_back_revives_no_key() {
+    let (server, clock) = Running::with_manual_clock().await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    assert_eq!(client.line("SET lock me EX 2").await, ok());
+    assert_eq!(client.line("SET session me EX 300").await, ok());
+    clock.advance(Duration::from_secs(4));
+    assert_eq!(client.line("GET lock").await, Reply::Null);
+    clock.set_unix_ms(BEGIN_MS - 2 * HOUR_MS);
+    for left_seconds in [296, 234, 172] {
+        assert_eq!(client.line("GET lock").await, Reply::Null);
+        assert_eq!(client.line("TTL session").await, Reply::Int(left_seconds));
+        clock.advance(Duration::from_secs(64));
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clock_that_is_set_back_while_the_server_is_stopped_revives_no_key() {
+    let (server, clock) = Running::with_manual_clock().await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    assert_eq!(client.line("SET lock me EX 2").await, ok());
+    assert_eq!(client.line("SET session me EX 300").await, ok());
+    clock.advance(Duration::from_secs(4));
+    let dir = server.stop().await;
+    clock.set_unix_ms(BEGIN_MS - 2 * HOUR_MS);
+    let env = Env {
+        clock,
+        ..Env::os(2)
+    };
+    let server = Running::start_with_env(env, dir, |_| {}).await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    assert_eq!(client.line("GET lock").await, Reply::Null);
+    assert_eq!(client.line("TTL session").await, Reply::Int(296));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_the_clock_was_set_back_keys_expire_at_the_given_time() {
+    let (server, clock) = Running::with_manual_clock().await;
+    let protocols = Protocols {
+        http: server.address,
+        resp: server.resp.unwrap(),
+    };
+    let now_ms = BEGIN_MS - 2 * HOUR_MS;
+    clock.set_unix_ms(now_ms);
+    let (deadline_ms, keys) = absolute_times::check(protocols, "k-", now_ms).await;
+    let mut client = Resp::connect(protocols.resp).await;
+    let exists = format!("EXISTS {}", keys.join(" "));
+    clock.advance(Duration::from_millis(deadline_ms - now_ms - 2));
+    assert_eq!(client.line(&exists).await, Reply::Int(keys.len() as i64));
+    clock.advance(Duration::from_millis(4));
+    assert_eq!(client.line(&exists).await, Reply::Int(0));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_with_an_absolute_expiry_is_recognized_after_the_clock_was_set_back() {
+    let (server, clock) = Running::with_manual_clock().await;
+    let target = format!("/v1/keys/k?expires_at={}", (BEGIN_MS + HOUR_MS) / 1_000);
+    let put = || server.send("PUT", &target, &[("idempotency-key", "once")], b"v");
+    let first = put().await;
+    clock.set_unix_ms(BEGIN_MS - HOUR_MS);
+    let second = put().await;
+    assert_eq!(second.status, first.status, "{}", second.text());
+    assert_eq!(second.header("etag"), first.header("etag"));
     server.stop().await;
 }

@@ -9,6 +9,7 @@ use firn_kv::batch::{Action, Condition, KvBatch, Op};
 use firn_kv::event::Event;
 use firn_replica::cancellation::run_detached;
 use firn_replica::transport::BoxFuture;
+use firn_store::Store;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
 use firn_store::backend::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
@@ -50,12 +51,15 @@ impl NewResult {
     }
 }
 
-fn add_op(batch: &mut Batch, op: &Op, scoped: &ScopedNamespace) -> Result<()> {
+fn add_op(store: &Store, batch: &mut Batch, op: &Op, scoped: &ScopedNamespace) -> Result<()> {
     if let Some(condition) = op.condition {
         batch.require(scoped, &op.key, condition.to_engine())?;
     }
     match &op.action {
-        Action::Put { value, expiry } => batch.put(scoped, &op.key, value, *expiry),
+        Action::Put { value, expiry } => {
+            let expiry = expiry.map(|expiry| store.accept_expiry(expiry));
+            batch.put(scoped, &op.key, value, expiry)
+        }
         Action::Delete => batch.delete(scoped, &op.key),
         Action::DeleteRange { range } => {
             batch.delete_range(scoped, op.first_key(), range.end.as_deref())
@@ -84,7 +88,7 @@ pub(super) struct PlainWrite {
 
 impl PlainWrite {
     /// Returns the engine's batch, and the index of each operation's first write in it.
-    fn encode(self) -> Result<(Batch, Vec<Option<usize>>)> {
+    fn encode(self, store: &Store) -> Result<(Batch, Vec<Option<usize>>)> {
         let ops = &self.batch.ops;
         let result_bytes = self.results.len() * TYPICAL_RESULT_BYTES;
         let mut batch =
@@ -92,7 +96,7 @@ impl PlainWrite {
         let mut write_indexes = Vec::with_capacity(ops.len());
         for (index, (op, scoped)) in ops.iter().zip(self.namespaces.of_each_op()).enumerate() {
             write_indexes.push(op.action.writes().then_some(batch.len()));
-            add_op(&mut batch, op, scoped).map_err(|e| e.at(index))?;
+            add_op(store, &mut batch, op, scoped).map_err(|e| e.at(index))?;
         }
         for result in &self.results {
             result.add_to(&mut batch, &write_indexes)?;
@@ -141,9 +145,11 @@ impl Service {
         let has_condition = |&index: &usize| ops[index].condition.is_some();
         let conditional: Vec<usize> = (0..ops.len()).filter(has_condition).collect();
         let (batch, write_indexes) = if plain.batch.bytes() <= INLINE_WRITE_BYTES {
-            plain.encode()?
+            plain.encode(self.store())?
         } else {
-            Box::pin(self.store().queue(WorkKind::Write, || plain.encode())).await?
+            let store = Arc::clone(self.store());
+            let encode = move || plain.encode(&store);
+            Box::pin(self.store().queue(WorkKind::Write, encode)).await?
         };
         match self
             .commit(batch, !conditional.is_empty(), durability)
