@@ -48,54 +48,6 @@ versions = {}
 for work in [write, read]:
     gevent.joinall([gevent.spawn(work, number) for number in range(200)], raise_error=True)
 """
-# The store answers only when a greenlet tells it to, so a wait that stops all greenlets never ends.
-GEVENT_WITH_REAL_THREADS_PROGRAM = """
-import gevent.monkey
-gevent.monkey.patch_all(thread=False, select=False)
-import gc, gevent.event, gevent.pywsgi, math, os, threading
-from firn_client import Client
-
-def answer(environment, respond):
-    may_answer.wait()
-    respond("200 OK", [("etag", '"1"')])
-    return [b"{}"]
-
-def write(keys):
-    with mocked.bulk_writer() as writer:
-        for key in keys:
-            writer.put(key, "")
-
-may_answer = gevent.event.Event()
-store = gevent.pywsgi.WSGIServer(("127.0.0.1", 0), answer, log=None)
-store.start()
-mocked = Client(f"127.0.0.1:{store.server_port}", connections=10, timeout=math.inf)
-calls = [gevent.spawn(mocked.get, "a") for _ in range(30)] + [gevent.spawn(write, "ab")]
-gevent.spawn(may_answer.set)
-gevent.joinall(calls, raise_error=True)
-
-# The thread of a mirror cannot use the sockets of this one.
-db = Client(os.environ["SERVER"])
-with db.mirror() as mirror:
-    db.put("d", "")
-    while not mirror.get("d"):
-        mirror.changed()
-versions = []
-thread = threading.Thread(target=lambda: versions.extend(db.put("e", "") for _ in range(20)))
-thread.start()
-thread.join()
-assert len(versions) == 20
-
-# The threads of the client leave no files open.
-def count_files_after_a_bulk_write():
-    with db.bulk_writer() as writer:
-        writer.put("f", "")
-    while any(thread.name == "firn-client" for thread in threading.enumerate()):
-        gevent.sleep(0.05)
-    gc.collect()
-    return len(os.listdir("/dev/fd"))
-
-assert count_files_after_a_bulk_write() >= count_files_after_a_bulk_write()
-"""
 
 
 def always_group():
@@ -634,9 +586,6 @@ class RealStore(ForkCase):
     def test_greenlets_share_groups(self):
         subprocess.run([sys.executable, "-c", GEVENT_PROGRAM], check=True, timeout=WAIT_SECONDS)
         self.assertLess(len(script()), 200)
-
-    def test_greenlets_go_on_if_threads_are_not_patched(self):
-        subprocess.run([sys.executable, "-c", GEVENT_WITH_REAL_THREADS_PROGRAM], check=True, timeout=WAIT_SECONDS)
 
     def test_a_forked_child_has_its_own_workers_and_idempotency_keys(self):
         def work():

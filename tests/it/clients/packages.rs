@@ -181,6 +181,12 @@ fn python_bulk() {
 
 #[test]
 #[ignore = "needs Python and npm: cargo xtask test"]
+fn python_gevent() {
+    run_tests(Projects::install().python(), "test_gevent.py");
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
 fn python_forks() {
     run_tests(Projects::install().python(), "test_forks.py");
 }

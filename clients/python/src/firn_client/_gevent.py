@@ -4,13 +4,19 @@ Each thread of such a program has an event loop, gevent's *hub*. A socket works 
 and a wait for a real lock stops all greenlets of its thread. So each thread gets a session of its own, and waits
 through gevent. Calls go alone, since the worker of a group would be another thread.
 
+Any thread may still end a connection, as when it closes a mirror. Only the owner of a hub may touch it, so the others
+act on the system's socket, which gevent wraps.
+
 If gevent has patched threads too, they are greenlets of one hub, and need none of this.
 """
 
 import importlib
+import socket
 import sys
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 
 @dataclass(frozen=True)
@@ -31,6 +37,35 @@ def has_hub_per_thread() -> bool:
 def destroy_hub() -> None:
     """For a thread that is about to end. gevent would keep the files of its hub open for ever."""
     importlib.import_module("gevent").get_hub().destroy(destroy_loop=True)
+
+
+class _Guard:
+    def __init__(self, close: Callable[[], None]) -> None:
+        self._close = close
+
+    def __del__(self) -> None:
+        self._close()
+
+
+def at_thread_end(close: Callable[[], None]) -> object:
+    """Calls `close` when this thread ends, or the result is dropped."""
+    local = threading.local()
+    local.guard = _Guard(close)
+    return local
+
+
+def shut_down_socket(wrapper: Any) -> None:
+    """Ends the waits for a socket of gevent. Any thread may call this."""
+    wrapper._sock.shutdown(socket.SHUT_RDWR)
+
+
+def close_socket(wrapper: Any) -> None:
+    """Closes a socket of gevent for which nothing waits. Any thread may call this, also after its hub has ended."""
+    hub = wrapper.hub
+    if hub.thread_ident == threading.get_ident() and hub.loop is not None:
+        wrapper.close()
+    else:
+        wrapper._sock.close()
 
 
 def prepare_for_exit() -> None:

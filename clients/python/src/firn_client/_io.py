@@ -10,8 +10,8 @@ from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from ._fork import hide_from_children, this_process
-from ._gevent import Hub, destroy_hub, has_hub_per_thread
-from ._streams import AsyncStream, BlockingStream
+from ._gevent import Hub, at_thread_end, destroy_hub, has_hub_per_thread
+from ._streams import AsyncStream, BlockingStream, HubStream
 from ._wakeups import BlockingWakeup
 
 T = TypeVar("T")
@@ -30,9 +30,11 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
 
 def _run_in_background(work: Coroutine[Any, Any, None]) -> None:
     process = this_process()
-    run_blocking(work)
-    if has_hub_per_thread():
-        destroy_hub()
+    try:
+        run_blocking(work)
+    finally:
+        if has_hub_per_thread():
+            destroy_hub()
     # Under gevent, a thread survives a fork. `threading` has forgotten it by then, and would print a traceback when it
     # ends. So it sleeps until the child exits.
     while process != this_process():
@@ -215,7 +217,7 @@ class BlockingIo:
                 hide_from_children(connected)
                 connected.settimeout(timeout)
                 connected.do_handshake()
-            return BlockingStream(connected)
+            return HubStream(connected) if has_hub_per_thread() else BlockingStream(connected)
         except BaseException:
             connected.close()
             raise
@@ -248,7 +250,7 @@ class BlockingIo:
         return timer
 
     def at_loop_end(self, close: Callable[[], None]) -> object:
-        return None
+        return at_thread_end(close) if has_hub_per_thread() else None
 
     async def close(self) -> None:
         """Each thread ends at its next request."""

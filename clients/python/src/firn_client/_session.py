@@ -66,13 +66,14 @@ class Sessions:
         return self._sessions.setdefault(owner, Session(self._io, wire, self._connections))
 
     async def close(self) -> None:
-        """The connections of another event loop are closed when that ends."""
+        """The connections of another event loop are closed when that ends. Those of gevent's hubs are closed now."""
         if self.is_closed:
             return
-        pools = self.current().wire.pools
+        current = self.current()
         self.is_closed = True
-        for session in self._sessions.copy().values():
+        for (process, loop), session in self._sessions.copy().items():
             session.wire.is_closed = True
-        for pool in pools:
-            pool.close()
+            if session is current or (isinstance(loop, Hub) and process == this_process()):
+                for pool in session.wire.pools:
+                    pool.close()
         await self._io.close()

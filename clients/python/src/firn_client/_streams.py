@@ -6,10 +6,12 @@ import socket
 import threading
 import time
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import cast
 
 from ._fork import hide_from_children, this_process
+from ._gevent import close_socket, shut_down_socket
 from ._wakeups import Alarm
 
 _PIECE_BYTES = 64 * 1024
@@ -69,6 +71,54 @@ class BlockingStream:
         # Setting it takes a system call.
         if self._socket.gettimeout() != timeout:
             self._socket.settimeout(timeout)
+
+
+class HubStream(BlockingStream):
+    """The stream of a thread that has a hub of its own. Only that thread uses it, but any may close it.
+
+    `close` cannot wait for a reader, whose hub may be blocked. So whichever of the two is last closes the socket.
+    """
+
+    def __init__(self, connected: socket.socket) -> None:
+        super().__init__(connected)
+        self._is_closed = False
+        # Nobody waits for this lock. Whoever closes the socket keeps it for ever.
+        self._claim = threading.Lock()
+
+    async def send(self, data: memoryview, timeout: float) -> int:
+        with self._claimed():
+            return await super().send(data, timeout)
+
+    async def receive(self, timeout: float) -> bytes | None:
+        with self._claimed():
+            return await super().receive(timeout)
+
+    def is_quiet(self) -> bool:
+        with suppress(OSError), self._claimed():
+            return super().is_quiet()
+        return False
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._process == this_process():
+            with suppress(OSError):
+                shut_down_socket(self._socket)
+        self._close_unless_claimed()
+
+    @contextmanager
+    def _claimed(self) -> Iterator[None]:
+        if not self._claim.acquire(blocking=False):
+            raise ConnectionAbortedError("the connection is closed or in use")
+        try:
+            yield
+        finally:
+            self._claim.release()
+            if self._is_closed:
+                self._close_unless_claimed()
+
+    def _close_unless_claimed(self) -> None:
+        if self._claim.acquire(blocking=False):
+            close_socket(self._socket)
 
 
 class AsyncStream(asyncio.Protocol):

@@ -172,6 +172,9 @@ class AsyncWatch:
 
     async def _advance(self, has_begun: bool) -> dict[str, Any]:
         """Connects if necessary. Once the watch has begun, also reads a line."""
+        # A socket of gevent works only in its own thread. A new connection resumes at the token.
+        if isinstance(self._loop, Hub) and self._loop != self._transport.io.loop():
+            self._disconnect()
         retries = None
         while not self._is_closed:
             try:
