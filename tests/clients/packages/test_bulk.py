@@ -10,6 +10,7 @@ import sys
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from unittest.mock import patch
 
 from firn_client import AsyncClient, BulkWriteFailed, Client, Json, OutcomeUnknown
@@ -92,23 +93,30 @@ def without_timer():
 
 
 def run_program(source):
-    """Returns what the program has printed to stderr."""
-    program = f"import asyncio\nfrom firn_client import AsyncClient, Client\n{source}"
+    """Returns what the program has printed to stderr. Its writers have no timer."""
+    imports = "import asyncio\nfrom firn_client import AsyncClient, Client, _bulk"
+    program = f"{imports}\n_bulk._LONGEST_DELAY_SECONDS = {WAIT_SECONDS * 10}\n{source}"
     command = [sys.executable, "-c", program]
     return subprocess.run(command, check=True, capture_output=True, text=True, timeout=WAIT_SECONDS).stderr
 
 
-class Interrupter:
-    """Raises at one of the points where Python runs signal handlers: a function begins, or one in C has returned."""
+def interrupt():
+    raise KeyboardInterrupt
 
-    def __init__(self, point):
+
+class Interrupter:
+    """Runs a handler at one of the points where Python does: a function begins, or one in C has returned."""
+
+    def __init__(self, point, handler, is_chosen=lambda: True):
         self.points_left = point
+        self._is_chosen = is_chosen
+        self._handler = handler
 
     def __call__(self, frame, event, argument):
-        if event in ("call", "c_return") and "firn_client" in frame.f_code.co_filename:
+        if event in ("call", "c_return") and "firn_client" in frame.f_code.co_filename and self._is_chosen():
             self.points_left -= 1
             if self.points_left == 0:
-                raise KeyboardInterrupt
+                self._handler()
 
 
 def summary(failures):
@@ -162,10 +170,6 @@ class WithoutClose(ForkCase):
         ended = subprocess.run(command, check=True, capture_output=True, text=True, timeout=WAIT_SECONDS)
         self.assertIn("a bulk writer was not closed", ended.stderr)
 
-    def test_the_end_of_an_event_loop_does_not_wait_for_the_timer(self):
-        source = PROGRAMS_WITHOUT_CLOSE["async"].format(address=SERVER)
-        run_program(f"from firn_client import _bulk\n_bulk._LONGEST_DELAY_SECONDS = 3600\n{source}")
-
     def test_another_event_loop_sends_the_collected_writes(self):
         async def close(writer):
             await asyncio.wait_for(writer.close(), WAIT_SECONDS)
@@ -176,7 +180,7 @@ class WithoutClose(ForkCase):
             second.run(close(writer))
             self.assertEqual(keys(self.db.range()), "abcd")
 
-    def test_a_signal_handler_can_close_the_client_during_a_put(self):
+    def test_a_signal_handler_can_wait_for_a_thread_that_closes_the_client(self):
         db = Client(SERVER)
         writer = db.bulk_writer(on_failure=lambda _: None)
         writer.put("d", "")
@@ -189,9 +193,14 @@ class WithoutClose(ForkCase):
         writer.close()
 
     def test_the_failures_of_a_forgotten_writer_are_reported(self):
+        def has_warned():
+            # This may also warn of the garbage of other tests.
+            gc.collect()
+            return any(warning.category is RuntimeWarning for warning in warned.warnings)
+
         with self.assertWarnsRegex(RuntimeWarning, "not closed") as warned:
             self.db.bulk_writer().delete(TOO_LONG_KEY)
-            until(lambda: gc.collect() >= 0 and warned.warnings)
+            until(has_warned)
 
 
 class RealStore(ForkCase):
@@ -211,7 +220,7 @@ class RealStore(ForkCase):
         # A wakeup that the interrupt has cut short is made up for by the timer.
         self.enterContext(patch("firn_client._bulk._LONGEST_DELAY_SECONDS", 0.05))
         for point in itertools.count(1):
-            interrupter = Interrupter(point)
+            interrupter = Interrupter(point, interrupt)
             taken = {}
             writer = self.db.bulk_writer()
             try:
@@ -363,6 +372,110 @@ class RealStore(ForkCase):
         asyncio.run(run())
         self.assertEqual(len(failures), 1)
         self.assertRaises(TypeError, self.db.bulk_writer, on_failure)
+
+
+class SignalHandlers(ForkCase):
+    """Each test runs a handler at each of some points of a producer. The handler returns, and the producer goes on."""
+
+    LARGE_BYTES = 100
+
+    def setUp(self):
+        super().setUp()
+        self.enterContext(batches_of(3))
+        self.enterContext(patch("firn_client._bulk._LARGE_VALUE_BYTES", self.LARGE_BYTES))
+        # A wakeup that the handler has delayed is made up for by the timer.
+        self.enterContext(patch("firn_client._bulk._LONGEST_DELAY_SECONDS", 0.05))
+
+    def at_each_point(self, is_chosen, handler):
+        for point in itertools.count(1):
+            self.client = Client(SERVER)
+            self.dispatcher = self.client._inner._transport.sessions.current().dispatcher
+            self.failures = []
+            self.writer = self.client.bulk_writer(self.failures.append)
+            self.value = b"%d" % point
+            self.taken = {}
+            interrupter = Interrupter(point, handler, is_chosen)
+            self.has_finished = False
+            producer = threading.Thread(target=self.produce, args=[interrupter], daemon=True)
+            producer.start()
+            producer.join(WAIT_SECONDS)
+            self.assertTrue(self.has_finished, point)
+            self.require_stored()
+            self.client.close()
+            if interrupter.points_left > 0:
+                return
+
+    def has_mutex(self):
+        return self.writer._inner._mutex._is_owned() or self.dispatcher.mutex._is_owned()
+
+    def produce(self, interrupter):
+        sys.setprofile(interrupter)
+        try:
+            for key, padding in [("w", b""), ("x", b""), ("y", b""), ("z", bytes(self.LARGE_BYTES))]:
+                self.put(key, self.value + padding)
+                if key == "w":
+                    self.take_turn()
+            self.writer.close()
+        except ValueError as error:
+            self.assertRegex(str(error), "closed")
+        finally:
+            sys.setprofile(None)
+        self.writer.close()
+        self.assertEqual(self.writer._inner._count_unsettled(), 0)
+        self.has_finished = True
+
+    def put(self, key, value):
+        self.writer.put(key, value)
+        self.taken[key] = value
+
+    def take_turn(self):
+        """Takes the mutex that each call of the client takes for a moment."""
+        if self.dispatcher.acquire_if_quiet():
+            self.dispatcher.release(self.dispatcher.unqueued)
+
+    def require_stored(self):
+        failed = {failure.key.decode() for failure in self.failures}
+        expected = {key: value for key, value in self.taken.items() if key not in failed}
+        stored = {entry.key.decode(): entry.value for entry in self.db.range(snapshot=False)}
+        self.assertEqual({key: stored.get(key) for key in expected}, expected)
+
+    def test_closing_the_writer_stores_what_it_has_taken(self):
+        def handler():
+            self.writer.close()
+            self.require_stored()
+            self.assertEqual(self.failures, [])
+
+        self.at_each_point(self.has_mutex, handler)
+
+    def test_closing_the_client_stores_what_the_writer_has_taken(self):
+        def handler():
+            self.client.close()
+            self.require_stored()
+            self.assertEqual(self.failures, [])
+
+        self.at_each_point(self.has_mutex, handler)
+
+    def test_a_put_and_a_flush_work_or_are_refused(self):
+        def handler():
+            with suppress(RuntimeError, ValueError):
+                self.put("handler", self.value)
+            with suppress(RuntimeError):
+                self.writer.flush()
+                self.require_stored()
+
+        self.at_each_point(self.has_mutex, handler)
+
+    def test_a_producer_that_sends_for_lack_of_threads_is_not_waited_for(self):
+        def is_sending():
+            return self.has_mutex() and self.writer._inner._sealed
+
+        def handler():
+            with suppress(RuntimeError):
+                self.writer.close()
+                self.require_stored()
+
+        with patch("firn_client._workers.Threads.start", return_value=False):
+            self.at_each_point(is_sending, handler)
 
 
 class Pipelining(MockCase):

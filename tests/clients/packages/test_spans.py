@@ -77,7 +77,7 @@ class Spans(unittest.TestCase):
         self.db.mirror().close()
         self.db.delete(SECRET)
         self.db.delete_range(prefix=SECRET)
-        with self.db.bulk_writer() as writer:
+        with patch("firn_client._bulk._LONGEST_DELAY_SECONDS", 3600), self.db.bulk_writer() as writer:
             for key in "abc":
                 writer.put(key, SECRET)
         expected = "put get multi_get increment range read_range watch count mirror delete delete_range batch"

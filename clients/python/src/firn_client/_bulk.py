@@ -9,6 +9,10 @@ one key keep their order, because a part waits for the earlier ones that have an
 
 A signal handler can raise an exception between any two calls in the producer's thread. So a part gets its worker before
 it gets a write, and that worker needs nothing more from the producer.
+
+A handler can also close the writer, while the call that it has interrupted holds a mutex that the workers need. The
+state is consistent there, just as for an exception. So `close` releases the mutex while it waits, and the interrupted
+call then refuses its write, unless that was sent. Other calls would leave the writer open, so they raise instead.
 """
 
 import asyncio
@@ -22,9 +26,9 @@ import threading
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
-from typing import Self
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Self, cast
 
 from ._batch import duration
 from ._bulk_part import Part, Write
@@ -44,6 +48,7 @@ _LONGEST_DELAY_SECONDS = 1.0
 _MUTEX_TIMEOUT_SECONDS = 1.0
 # From this size on, encoding a value as JSON costs more than a request of its own.
 _LARGE_VALUE_BYTES = 64 * 1024
+_CLOSED = "the bulk writer is closed"
 
 OnFailure = Callable[[BulkFailure], object]
 
@@ -66,7 +71,9 @@ class AsyncBulkWriter:
         self._on_failure = on_failure
         self._process = this_process()
         self._forks = count_forks()
-        self._mutex = threading.Lock()
+        # Unlike a `Lock`, this knows its owner.
+        self._mutex = threading.RLock()
+        self._has_mutex = _ownership_test(self._mutex)
         self._open: Part | None = None
         # Those that have not ended, in the order in which they were sealed.
         self._sealed: list[Part] = []
@@ -112,15 +119,16 @@ class AsyncBulkWriter:
     async def flush(self) -> None:
         """Waits until each write that was taken so far is applied or has failed."""
         self._require_own_process()
+        if self._has_mutex():
+            raise _reentered_error()
         await self._drain()
         await self._report()
 
     async def close(self) -> None:
         """Flushes, and refuses further writes."""
         self._require_own_process()
-        with self._mutex:
-            self._is_closed = True
-        await self.flush()
+        await self._drain_for_good()
+        await self._report()
 
     def _put_at_once(self, key: Key, value: Value, ttl: Duration | None) -> bool:
         # A wrong argument must raise here, while the caller can still see it.
@@ -133,16 +141,22 @@ class AsyncBulkWriter:
         key = key_bytes(write[0])
         if self._failures or value_size >= _LARGE_VALUE_BYTES or self._forks != count_forks():
             return False
+        if self._has_mutex():
+            return False
         size = len(key) + value_size
         with self._mutex:
             part = self._open
             if part is None or len(part.unsettled) + 1 >= _MOST_WRITES or part.size + size >= _FULL_BYTES:
                 return False
             part.add(write, key, size)
+            if self._is_closed:
+                _refuse_last_write(part)
             return True
 
     async def _add(self, write: Write, value_size: int) -> None:
         self._require_own_process()
+        if self._has_mutex():
+            raise _reentered_error()
         await self._report()
         key = key_bytes(write[0])
         is_large = value_size >= _LARGE_VALUE_BYTES
@@ -156,6 +170,10 @@ class AsyncBulkWriter:
                 part_ended = self._part_ended
                 if part := self._part_for(is_large):
                     part.add(write, key, len(key) + value_size)
+                    # A signal handler can close the writer at any point, even under the mutex.
+                    if self._is_closed:
+                        _refuse_last_write(part)
+                        return
                     is_due = is_large or len(part.unsettled) >= _MOST_WRITES or part.size >= _FULL_BYTES
                     if is_due:
                         self._seal(part)
@@ -200,6 +218,7 @@ class AsyncBulkWriter:
 
     def _seal(self, part: Part) -> None:
         """Needs the mutex."""
+        part.sender = threading.get_ident()
         if part is self._open:
             self._open = None
             self._sealed.append(part)
@@ -222,12 +241,41 @@ class AsyncBulkWriter:
                 part.end()
 
     async def _drain(self) -> None:
-        await self._send_open()
-        for part in self._sealed.copy():
-            await part.ended.wait(math.inf)
+        if isinstance(self._transport.io, BlockingIo):
+            self._require_other_senders()
+        with ExitStack() as stack:
+            stack.enter_context(_released(self._mutex))
+            if self._session:
+                stack.enter_context(_released(self._session.dispatcher.mutex))
+            await self._send_open()
+            for part in self._sealed.copy():
+                await part.ended.wait(math.inf)
+
+    async def _drain_for_good(self) -> None:
+        with self._mutex:
+            self._is_closed = True
+        await self._drain()
+
+    def _require_other_senders(self) -> None:
+        """A signal handler cannot wait for a part that its own thread is sending."""
+        thread = threading.get_ident()
+        if any(not part.has_worker and part.sender == thread for part in self._sealed.copy()):
+            raise _reentered_error()
+
+    async def _finish_with_client(self) -> None:
+        if self._has_mutex():
+            await self._drain_for_good()
+        elif not self._is_interrupted():
+            await self._drain()
+
+    def _uses(self, session: Session) -> bool:
+        """Under gevent, each thread may have a session. Unlike an event loop, it can wait for the others."""
+        if isinstance(session.io, BlockingIo):
+            return self._transport.io is session.io and self._process == this_process()
+        return self._session is session
 
     def _is_interrupted(self) -> bool:
-        """Whether the mutex stays taken, as it does while a signal handler runs in the middle of a put."""
+        """Whether the mutex stays taken, as it does while another thread runs a signal handler amid a put."""
         if not self._mutex.acquire(timeout=_MUTEX_TIMEOUT_SECONDS):
             return True
         self._mutex.release()
@@ -254,6 +302,7 @@ class AsyncBulkWriter:
             return
         with self._mutex:
             self._failures.extend(part.failures)
+            part.failures.clear()
             self._seal(part)
             self._sealed = [other for other in self._sealed if other is not part]
             self._part_ended.set()
@@ -308,12 +357,42 @@ class AsyncBulkWriter:
 
     def _require_open(self) -> None:
         if self._is_closed:
-            raise ValueError("the bulk writer is closed")
+            raise ValueError(_CLOSED)
 
     def _require_own_process(self) -> None:
         """A child that flushed would repeat the writes of its parent."""
         if self._process != this_process():
             raise forked_error("the bulk writer")
+
+
+def _ownership_test(mutex: "threading.RLock") -> Callable[[], bool]:
+    """Tells whether this thread has the mutex. `threading.Condition` relies on the same method."""
+    return cast(Callable[[], bool], cast(Any, mutex)._is_owned)
+
+
+@contextmanager
+def _released(mutex: "threading.RLock") -> Iterator[None]:
+    """Lets other threads have a mutex that this one holds, which it does only in a signal handler."""
+    has_mutex = _ownership_test(mutex)
+    with ExitStack() as stack:
+        while has_mutex():
+            mutex.release()
+            stack.callback(mutex.acquire)
+        yield
+
+
+def _refuse_last_write(part: Part) -> None:
+    """For a write that has raced with `close`. If the part is empty, `close` has sent the write with the others."""
+    if not part.unsettled:
+        return
+    part.unsettled.popitem()
+    if not part.unsettled and not part.has_worker:
+        part.end()
+    raise ValueError(_CLOSED)
+
+
+def _reentered_error() -> RuntimeError:
+    return RuntimeError("a signal handler has called the bulk writer while one of its calls was running")
 
 
 def _live_writers() -> list[AsyncBulkWriter]:
@@ -323,8 +402,8 @@ def _live_writers() -> list[AsyncBulkWriter]:
 async def drain_writers(session: Session) -> None:
     """Lets the writers that use a session send what they have taken. They keep their failures."""
     for writer in _live_writers():
-        if writer._session is session and not writer._is_interrupted():
-            await writer._drain()
+        if writer._uses(session):
+            await writer._finish_with_client()
 
 
 def _is_child_of_multiprocessing() -> bool:

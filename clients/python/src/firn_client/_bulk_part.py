@@ -7,6 +7,7 @@ Invariant: when a part has ended, each of its writes was applied, or is in `fail
 """
 
 import math
+import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
@@ -48,6 +49,8 @@ class Part:
         # Of the keys and values, in bytes.
         self.size = 0
         self.has_worker = False
+        # The ID of the thread that sends the part if it has no worker.
+        self.sender = threading.get_ident()
         self.failures: list[BulkFailure] = []
         # Tells the worker not to wait for further writes.
         self.due = transport.io.signal()
