@@ -113,8 +113,9 @@ class Plain(unittest.TestCase):
             self.db.put("b", "")
             self.assertEqual(in_thread(lambda: next(watch)).key, b"b")
             # This write comes when the watch already waits.
-            gevent.spawn(self.db.put, "c", "")
+            writer = gevent.spawn(self.db.put, "c", "")
             self.assertEqual(next(watch).key, b"c")
+            writer.get()
 
     def test_another_thread_ends_the_wait_of_a_watch(self):
         watch = self.db.watch()
