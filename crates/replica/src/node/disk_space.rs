@@ -97,6 +97,11 @@ impl DiskSpace {
         self.cluster_limit.get() == 0
     }
 
+    /// Whether the last report of another voter to this leader was that its disk is full.
+    pub(super) fn was_reported_full(&self, voter: NodeId) -> bool {
+        self.voter_limits.lock().get(&voter) == Some(&0)
+    }
+
     /// Whether space is low enough that writes may soon be rejected.
     pub(super) fn is_low(&self) -> bool {
         self.cluster_limit.get() < LOW_SPACE_BYTES

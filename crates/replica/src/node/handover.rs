@@ -60,8 +60,8 @@ impl Node {
         is_declined.store(!may_lead, Ordering::Release);
     }
 
-    /// On the leader, the voter that is best placed to take over: one that responds, has a sound disk, and has the most
-    /// of the log.
+    /// On the leader, the voter that is best placed to take over: one that responds, has a sound disk with free space,
+    /// and has the most of the log.
     pub fn successor(&self) -> Option<NodeId> {
         self.inner.successor()
     }
@@ -100,7 +100,8 @@ impl Inner {
         };
         candidates.max_by_key(|id| {
             let matched = status.progress.get(id).copied().flatten();
-            (is_in_touch(id), matched, Reverse(*id))
+            let has_space = !self.disk_space.was_reported_full(*id);
+            (is_in_touch(id), has_space, matched, Reverse(*id))
         })
     }
 
@@ -157,6 +158,7 @@ impl Inner {
                 "node {to} is down or cannot be reached: choose another node, or wait until it is ready"
             )));
         }
+        self.check_next_leader(to).await?;
         self.hand_over(to).await?;
         let mut metrics = self.raft.metrics();
         let became_leader = async {

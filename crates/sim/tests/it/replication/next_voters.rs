@@ -1,4 +1,4 @@
-//! A change of the voters is refused if it would make writes depend on a node that cannot store them.
+//! A change of the voters or of the leader is refused if it would make writes depend on a node that cannot store them.
 
 use std::time::Duration;
 
@@ -89,4 +89,52 @@ fn a_healthy_voter_stays_while_another_cannot_append() {
             cluster.node(leader).change_members(repair).await.unwrap();
         });
     }
+}
+
+#[test]
+fn a_voter_that_cannot_append_does_not_get_the_lead() {
+    for (fault, cause) in FAULTS {
+        simulate(async {
+            let (mut cluster, leader) = booted(3, 3).await;
+            let [healthy, faulty] = followers(leader);
+            let node = cluster.node(leader);
+            fault(&mut cluster, faulty);
+            sleep(Duration::from_secs(1)).await;
+            let before = node.leadership();
+            let refused = node.transfer_leadership(faulty).await;
+            let refusal = refused.expect_err(cause).to_string();
+            assert!(refusal.contains(cause), "{refusal}");
+            assert_eq!(node.leadership(), before);
+            node.transfer_leadership(healthy).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_voter_with_a_full_disk_is_not_the_successor() {
+    for at in 0..2 {
+        simulate(async {
+            let (mut cluster, leader) = booted(4, 3).await;
+            let full = followers(leader)[at];
+            fill_disk(&mut cluster, full);
+            sleep(Duration::from_secs(2)).await;
+            let healthy = followers(leader)[1 - at];
+            assert_eq!(cluster.node(leader).successor(), Some(healthy));
+        });
+    }
+}
+
+#[test]
+fn a_leader_whose_own_disk_has_just_stopped_transfers_the_lead() {
+    simulate(async {
+        let (cluster, leader) = booted(5, 3).await;
+        let [successor, _] = followers(leader);
+        cluster.stop_disk(leader, Duration::from_secs(3600));
+        let node = cluster.node(leader);
+        // The old leader cannot save the new one's vote, so its result says nothing.
+        let transfer = tokio::spawn(async move { node.transfer_leadership(successor).await });
+        sleep(Duration::from_millis(200)).await;
+        assert!(cluster.node(successor).is_leader());
+        transfer.abort();
+    });
 }
