@@ -719,7 +719,7 @@ commands! {
         "Returns the keys with a prefix and their values, in order, and the position at which to resume. The value of a collection is null." firn::page,
         spread: Some(Spread::Page);
     "firn.delrange" 3 "write" RangeWrite (0 0 0) "firn" "0.1.0" "start end"
-        "Atomically deletes all keys in a range. Bounds are as in FIRN.RANGE." firn::delrange,
+        "Atomically deletes all keys in a range. Bounds are as in FIRN.RANGE, but only - + selects every key." firn::delrange,
         categories: &["dangerous"], spread: Some(Spread::DeleteRange);
     "firn.delprefix" 2 "write" RangeWrite (0 0 0) "firn" "0.1.0" "prefix"
         "Atomically deletes all keys with a prefix, which must not be empty." firn::delprefix,

@@ -209,6 +209,14 @@ fn delete_bounds(s: &mut Context, bounds: Bounds) -> CommandResult {
 
 pub(crate) fn delrange(s: &mut Context, args: Args<'_>) -> CommandResult {
     let bounds = bounds(args.get(1), args.get(2))?;
+    // An empty start, as from a variable that is not set, must not select every key.
+    if let (Bound::Included(start) | Bound::Excluded(start), Bound::Unbounded) = &bounds
+        && start.is_empty()
+    {
+        return Err(command_error(
+            "ERR the start is empty; to delete every key, use FIRN.DELRANGE - + or FLUSHDB",
+        ));
+    }
     delete_bounds(s, bounds)
 }
 

@@ -456,6 +456,11 @@ async fn firn_specific_commands() {
     assert_eq!(page.items()[1].items(), [bulk("p:2"), bulk("y")]);
     let refused = client.run(&["FIRN.DELPREFIX", ""]).await;
     assert!(refused.error().contains("the prefix is empty"));
+    for start in ["[", "("] {
+        let refused = client.run(&["FIRN.DELRANGE", start, "+"]).await;
+        assert!(refused.error().contains("the start is empty"));
+    }
+    assert_eq!(client.line("FIRN.DELRANGE [ (a").await, ok());
     assert_eq!(client.line("FIRN.DELPREFIX p:").await, ok());
     assert_eq!(client.line("FIRN.DELRANGE (a [c").await, ok());
     assert_eq!(client.line("KEYS *").await.items(), [bulk("a"), bulk("d")]);
