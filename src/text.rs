@@ -8,6 +8,9 @@ pub(crate) use firn_import::text::{count, escape, json_error};
 use crate::exit::{Failure, Result};
 use crate::tuple_text;
 
+/// The byte that follows a zero within an element of a tuple. No element begins with it.
+const TUPLE_ESCAPE: u8 = 0xff;
+
 /// Encodings of keys on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum KeyEncoding {
@@ -26,12 +29,13 @@ pub(crate) enum KeyEncoding {
 impl KeyEncoding {
     /// Decodes a command-line argument.
     pub(crate) fn decode(self, argument: &[u8]) -> Result<Vec<u8>> {
-        let invalid = |detail: &str| {
-            Failure::usage(format!(
-                "{} is not {detail}",
-                String::from_utf8_lossy(argument)
-            ))
-        };
+        self.parse(argument).map_err(Failure::usage)
+    }
+
+    /// Like [`Self::decode`], for a caller that adds to the message.
+    pub(crate) fn parse(self, argument: &[u8]) -> std::result::Result<Vec<u8>, String> {
+        let invalid =
+            |detail: &str| format!("{} is not {detail}", String::from_utf8_lossy(argument));
         match self {
             Self::Text => Ok(argument.to_vec()),
             Self::Hex => {
@@ -46,8 +50,18 @@ impl KeyEncoding {
                 .ok_or_else(|| invalid("base64")),
             Self::Tuple if argument.starts_with(b"(") => tuple_text::parse(argument)
                 .ok_or_else(|| invalid(r#"a tuple such as ("order", 9)"#)),
-            Self::Escaped | Self::Tuple => unescape(argument),
+            Self::Escaped | Self::Tuple => Ok(firn_import::text::unescape(argument)?),
         }
+    }
+
+    /// If `argument` is a tuple with the bytes `prefix`, returns the end of the keys that it selects as a prefix.
+    ///
+    /// As in the clients, `("a",)` does not select `("a\0b",)`, and the empty tuple is an empty prefix.
+    pub(crate) fn tuple_prefix_end(self, argument: &[u8], prefix: &[u8]) -> Option<Vec<u8>> {
+        if self != Self::Tuple || !argument.starts_with(b"(") || prefix.is_empty() {
+            return None;
+        }
+        Some([prefix, &[TUPLE_ESCAPE]].concat())
     }
 }
 

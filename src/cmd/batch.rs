@@ -14,10 +14,11 @@ use firn_server::http::offline_batch;
 use firn_service::request::kv::Condition;
 use serde_json::{Map, Value};
 
+use crate::cmd::batch_keys;
 use crate::exit::{Exit, Failure, Result};
-use crate::flags::{Durability, DurabilityArgs, StoreArgs};
+use crate::flags::{Durability, DurabilityArgs, KeyArgs, StoreArgs};
 use crate::store::{Access, Store, open_db};
-use crate::text::json_error;
+use crate::text::{KeyEncoding, json_error};
 use crate::{host, output, signals};
 
 /// Apply a batch of operations atomically
@@ -29,6 +30,7 @@ use crate::{host, output, signals};
 /// {"op":"persist","key":"i"}, {"op":"check_range","fingerprint":"..."}.
 /// Any operation on a key accepts if_absent, if_exists or if_version. Use key_b64 and value_b64 for binary data, and
 /// "type":"json" to put a document. Prints one line for each get and increment: the entry as JSON, or null.
+/// `--key-encoding` applies to key, start, end and prefix.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example:\n  printf '%s\\n' '{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}' '{\"op\":\"delete\",\"key\":\"b\"}' | firn batch"
@@ -44,6 +46,8 @@ pub(crate) struct BatchArgs {
     #[arg(long)]
     pub(crate) print_version: bool,
     #[command(flatten)]
+    pub(crate) keys: KeyArgs,
+    #[command(flatten)]
     pub(crate) durability: DurabilityArgs,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
@@ -57,15 +61,20 @@ struct Operations {
     lines: Vec<u64>,
     /// The indexes of the operations that have a result.
     with_result: Vec<usize>,
+    key_encoding: KeyEncoding,
+    /// Whether the user was told that a key looks like a printed one. Once is enough.
+    has_noted_printed_key: bool,
 }
 
 impl Operations {
-    fn read(file: &Path) -> Result<Self> {
+    fn read(file: &Path, key_encoding: KeyEncoding) -> Result<Self> {
         let mut input = input::open_text(file)?;
         let mut ops = Self {
             body: br#"{"ops":["#.to_vec(),
             lines: Vec::new(),
             with_result: Vec::new(),
+            key_encoding,
+            has_noted_printed_key: false,
         };
         let mut line = Vec::new();
         let mut number = 0;
@@ -83,7 +92,7 @@ impl Operations {
 
     fn push(&mut self, line: &[u8]) -> std::result::Result<(), String> {
         offline_batch::check_members(line).map_err(|e| json_error(&e))?;
-        let members: Map<String, Value> =
+        let mut members: Map<String, Value> =
             serde_json::from_slice(line).map_err(|e| json_error(&e))?;
         let member = |name| members.get(name).unwrap_or(&Value::Null);
         if !member("ns").is_null() {
@@ -100,8 +109,16 @@ impl Operations {
         if !self.lines.is_empty() {
             self.body.push(b',');
         }
-        self.body.extend_from_slice(line);
-        Ok(())
+        if self.key_encoding == KeyEncoding::Text {
+            if !self.has_noted_printed_key {
+                self.has_noted_printed_key = batch_keys::text_keys(&members)
+                    .any(|key| super::note_printed_key(key.as_bytes()));
+            }
+            self.body.extend_from_slice(line);
+            return Ok(());
+        }
+        batch_keys::decode(&mut members, self.key_encoding)?;
+        serde_json::to_writer(&mut self.body, &members).map_err(|e| json_error(&e))
     }
 
     /// Rewrites an error message to name the input line of the failed operation instead of its index.
@@ -158,7 +175,7 @@ impl Operations {
 }
 
 pub(crate) fn run(args: &BatchArgs) -> Result<()> {
-    let mut ops = Operations::read(&args.file)?;
+    let mut ops = Operations::read(&args.file, args.keys.key_encoding)?;
     let count = ops.lines.len();
     if args.dry_run {
         if count > 0 {

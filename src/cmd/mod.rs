@@ -13,6 +13,7 @@ use crate::text::{self, KeyEncoding};
 
 mod backup;
 mod batch;
+mod batch_keys;
 mod checkpoint;
 pub(crate) mod cli;
 mod cluster;
@@ -83,18 +84,22 @@ pub(crate) fn run(command: CliCommand) -> Result<()> {
     }
 }
 
-/// The byte that follows a zero within an element of a tuple. No element begins with it.
-const TUPLE_ESCAPE: u8 = 0xff;
+/// Tells the user if a key that is taken as text looks like a printed one. Returns whether it does.
+fn note_printed_key(key: &[u8]) -> bool {
+    let Some((encoding, _)) = text::as_printed_key(key) else {
+        return false;
+    };
+    output::note(format_args!(
+        "{} is taken as text; if it is a printed key, pass --key-encoding {encoding}",
+        String::from_utf8_lossy(key)
+    ));
+    true
+}
 
 /// Decodes a key argument.
 fn key_bytes(argument: &OsStr, keys: KeyArgs) -> Result<Vec<u8>> {
-    if keys.key_encoding == KeyEncoding::Text
-        && let Some((encoding, _)) = text::as_printed_key(argument.as_bytes())
-    {
-        output::note(format_args!(
-            "{} is taken as text; if it is a printed key, pass --key-encoding {encoding}",
-            argument.display()
-        ));
+    if keys.key_encoding == KeyEncoding::Text {
+        note_printed_key(argument.as_bytes());
     }
     keys.key_encoding.decode(argument.as_bytes())
 }
@@ -107,18 +112,12 @@ fn range_of(args: &RangeArgs, keys: KeyArgs) -> Result<Range> {
             .map(|argument| key_bytes(argument, keys))
             .transpose()
     };
-    if let Some(prefix) = bytes(&args.prefix)? {
-        let is_tuple = keys.key_encoding == KeyEncoding::Tuple
-            && args
-                .prefix
-                .as_ref()
-                .is_some_and(|text| text.as_bytes().starts_with(b"("));
-        // As in the clients, `("a",)` does not select `("a\0b",)`, whose bytes continue with this escape.
-        let end = if is_tuple {
-            Some([&prefix[..], &[TUPLE_ESCAPE]].concat())
-        } else {
-            firn_engine::key::prefix_end(&prefix)
-        };
+    if let Some(argument) = &args.prefix {
+        let prefix = key_bytes(argument, keys)?;
+        let end = keys
+            .key_encoding
+            .tuple_prefix_end(argument.as_bytes(), &prefix)
+            .or_else(|| firn_engine::key::prefix_end(&prefix));
         return Ok(Range {
             start: prefix,
             end,

@@ -678,6 +678,52 @@ fn flags_of_other_formats_are_refused() {
 }
 
 #[test]
+fn a_batch_reads_printed_keys() {
+    let test_dir = TestDir::new();
+    let batch = |encoding: &str, ops: &[serde_json::Value]| {
+        let lines = Vec::from_iter(ops.iter().map(ToString::to_string));
+        let args = ["batch", "--data-dir", "d", "--key-encoding", encoding];
+        test_dir.run_with(&args, lines.join("\n").as_bytes())
+    };
+    let put = |key: &str| serde_json::json!({"op": "put", "key": key, "value": ""});
+    let delete = |prefix: &str, end: Option<&str>| {
+        [serde_json::json!({"op": "delete_range", "prefix": prefix, "end": end})]
+    };
+    let stored = || test_dir.run(&["scan", "--data-dir", "d", "--tuples"]).ok();
+
+    batch("tuple", &[put(r#"("a", 1)"#), put(r#"("a", 2)"#)]).ok();
+    batch("escaped", &[put(r"\x02a\x00\xffx\x00")]).ok();
+    let other_tenant = test_dir
+        .run(&[
+            "scan",
+            "--data-dir",
+            "d",
+            "--tuples",
+            "--reverse",
+            "--limit",
+            "1",
+        ])
+        .ok();
+    batch("tuple", &delete(r#"("a",)"#, Some(r#"("a", 2)"#))).ok();
+    assert_eq!(stored(), [&b"(\"a\", 2)\t\n"[..], &other_tenant].concat());
+    for end in [Some(r#"("b",)"#), None] {
+        batch("tuple", &delete(r#"("a",)"#, end)).ok();
+        assert_eq!(stored(), other_tenant);
+    }
+
+    batch("tuple", &delete("()", None)).says(2, "or else all");
+    batch("tuple", &[put("a"), put("(a")]).says(2, "line 2: (a is not a tuple");
+    let both = serde_json::json!({"op": "delete", "key": "61", "key_b64": "Yg=="});
+    batch("hex", &[both]).says(2, "mutually exclusive");
+    assert_eq!(stored(), other_tenant);
+
+    batch("text", &[put(r#"("a", 1)"#)]).says(0, "pass --key-encoding tuple");
+    test_dir
+        .run(&["get", "--data-dir", "d", r#"("a", 1)"#])
+        .ok();
+}
+
+#[test]
 fn batches_are_atomic() {
     let test_dir = TestDir::new();
     let batch = |text: &str| test_dir.run_with(&["batch", "--data-dir", "d"], text.as_bytes());
