@@ -22,6 +22,7 @@ import { button, make, note, table } from './page.js';
  */
 
 const NO_LISTS = { tokens: [], roles: [], grants: [], keys: [], commands: [], channels: [] };
+const TOKEN_EXISTS = 'A token with this name already exists. If it was never shown, revoke it and create it again.';
 
 /** @type {() => Promise<User[]>} */
 const readUsers = async () => (await json('/v1/users')).users.map((/** @type {User} */ user) => ({ ...NO_LISTS, ...user }));
@@ -113,7 +114,8 @@ async function createToken(name) {
   await formDialog(`New token for ${name}`, [labelled('Token name', label, 'For example, the application that uses it.')], 'Create', async () => {
     const user = (await readUsers()).find((other) => other.name === name);
     if (!user) throw outdated('user', false);
-    if (user.tokens.includes(label.value.trim())) throw outdated('token', true);
+    // The server keeps only a token's hash, so an idempotency key could not bring back a lost reply.
+    if (user.tokens.includes(label.value.trim())) throw new Error(TOKEN_EXISTS);
     ({ token } = await (await write('users', name, { new_token: label.value.trim() })).json());
   });
   if (!token) return;
