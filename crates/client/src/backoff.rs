@@ -70,6 +70,9 @@ pub(crate) fn pause_after_refusal(
     backoff(failing_for, random).max(with_jitter(least, random))
 }
 
+#[cfg(all(test, target_os = "linux"))]
+mod copies;
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
