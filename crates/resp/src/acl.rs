@@ -7,8 +7,8 @@
 //! them. For those that only read diagnostics, a rule that names them is enough.
 //!
 //! The grants and roles of `firn user` name namespaces, which a key pattern cannot. They have rules of their own, so
-//! that `ACL LIST` shows all that a user may do, and `ACL SETUSER` accepts what it shows. `-@read` and `-@write`
-//! restrict them in every protocol.
+//! that `ACL LIST` shows all that a user may do, and `ACL SETUSER` accepts what it shows. `-@all`, `-@read` and
+//! `-@write` restrict them in every protocol.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -125,7 +125,7 @@ fn apply(
             user.roles.retain(|role| keyless_roles.contains(role));
         }
         "allchannels" => user.channels = vec!["*".into()],
-        "resetchannels" => user.channels.clear(),
+        "resetchannels" => user.reset_channels(),
         "allcommands" | "+@all" => user.commands = vec!["+@all".into()],
         "nocommands" | "-@all" => remove_all_commands(user),
         "reset" => *user = new_user(),
@@ -209,14 +209,16 @@ fn apply(
     Ok(())
 }
 
-/// Applies `-@all`. A ban of `@read` or `@write` stays if the user has grants or roles, because it restricts those too.
+/// Applies `-@all`. It also bans the category of each right that the user's grants or roles may give, because those
+/// work outside Redis commands too. `-@all` cannot stand for these bans, because every new user starts with it.
 fn remove_all_commands(user: &mut User) {
     let mut commands = vec!["-@all".to_owned()];
-    if !user.grants.is_empty() || !user.roles.is_empty() {
-        let banned = Right::ALL
-            .into_iter()
-            .filter(|right| user.is_banned_from(*right));
-        commands.extend(banned.map(|right| format!("-@{right}")));
+    for right in Right::ALL {
+        let is_granted = user.grants.iter().any(|grant| grant.right == right);
+        let stays_banned = !user.grants.is_empty() && user.is_banned_from(right);
+        if is_granted || stays_banned || !user.roles.is_empty() {
+            commands.push(format!("-@{right}"));
+        }
     }
     user.commands = commands;
 }
@@ -338,6 +340,12 @@ fn key_rules(user: &User) -> Vec<String> {
     patterns.chain(grants).chain(roles).collect()
 }
 
+/// The rules that give a user access to channels.
+fn channel_rules(user: &User) -> Vec<String> {
+    let patterns = user.channel_patterns();
+    patterns.map(|pattern| format!("&{pattern}")).collect()
+}
+
 /// The `ACL SETUSER` rules that describe a user.
 fn rules(user: &User) -> Vec<String> {
     let mut rules = vec![if user.enabled { "on" } else { "off" }.to_owned()];
@@ -354,10 +362,10 @@ fn rules(user: &User) -> Vec<String> {
         rules.push("resetkeys".into());
     }
     rules.extend(key_rules(user));
-    rules.extend(user.channels.iter().map(|channel| format!("&{channel}")));
-    if user.channels.is_empty() {
+    if user.channels.is_empty() || user.has_reset_channels() {
         rules.push("resetchannels".into());
     }
+    rules.extend(channel_rules(user));
     rules.extend(user.commands.iter().cloned());
     rules
 }
@@ -381,6 +389,13 @@ fn all_users(s: &mut Session) -> Result<BTreeMap<String, User>, CommandError> {
         // Skip a user with key patterns, for whom `+@all` could suggest more permissions than the user has.
         if user.commands.is_empty() && user.keys.is_empty() {
             user.commands = vec!["+@all".into()];
+        }
+    }
+    // Show `&*` for a user who needs no channel pattern.
+    for (name, user) in &mut users {
+        let caller = service.store().access().for_dry_run(name);
+        if caller.is_some_and(|caller| caller.is_unrestricted()) && !user.has_reset_channels() {
+            user.channels = vec!["*".into()];
         }
     }
     let is_configured = service
@@ -448,14 +463,7 @@ pub(crate) fn getuser(s: &mut Session, args: Args<'_>) -> CommandResult {
     for (field, value) in [
         ("commands", user.commands.join(" ")),
         ("keys", key_rules(user).join(" ")),
-        (
-            "channels",
-            user.channels
-                .iter()
-                .map(|c| format!("&{c}"))
-                .collect::<Vec<_>>()
-                .join(" "),
-        ),
+        ("channels", channel_rules(user).join(" ")),
     ] {
         s.out.bulk(field.as_bytes());
         s.out.bulk(value.as_bytes());

@@ -33,7 +33,7 @@ pub(crate) fn may_use_all(caller: &Caller, command: &Command, args: Args<'_>) ->
 
 /// Whether a caller may use a channel, or subscribe to a pattern.
 pub(crate) fn may_use(caller: &Caller, name: &[u8], is_pattern: bool) -> bool {
-    let Some(user) = caller.user().filter(|_| !caller.is_unrestricted()) else {
+    let Some(user) = caller.user().filter(|_| !caller.has_all_channels()) else {
         return true;
     };
     let is_match = |allowed: &String| {

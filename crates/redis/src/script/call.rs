@@ -98,7 +98,7 @@ fn find_standalone(name: &[u8]) -> Option<&'static Command<()>> {
 }
 
 fn may_publish(caller: &Caller, channel: &[u8]) -> bool {
-    let user = caller.user().filter(|_| !caller.is_unrestricted());
+    let user = caller.user().filter(|_| !caller.has_all_channels());
     user.is_none_or(|user| {
         let mut channels = user.channels.iter();
         channels.any(|allowed| glob::matches(allowed.as_bytes(), channel))

@@ -34,7 +34,7 @@ fn describe(name: &str, user: &User) -> UserReply {
         grants: user.grants.iter().map(ToString::to_string).collect(),
         keys: user.keys.clone(),
         commands: user.commands.clone(),
-        channels: user.channels.clone(),
+        channels: user.channel_patterns().cloned().collect(),
     }
 }
 
@@ -173,7 +173,17 @@ async fn put(frontend: &RequestHandler, name: &str, body: &mut Upload) -> Result
         if let Some(grants) = &grants {
             firn_resp::replace_grants(&mut user, grants.clone());
         }
-        user.channels = request.channels.clone().unwrap_or(user.channels);
+        if let Some(channels) = &request.channels {
+            // A form sends the channels with every change of permissions, also for a user who needs no patterns. A
+            // change of the channels alone asks for exactly these.
+            let is_alone = grants.is_none() && request.roles.is_none();
+            if is_alone || user.has_reset_channels() {
+                user.reset_channels();
+            } else {
+                user.channels.clear();
+            }
+            user.channels.extend_from_slice(channels);
+        }
         if let Some(label) = &request.delete_token
             && user.tokens.remove(label).is_none()
         {

@@ -176,8 +176,14 @@ impl Caller {
     #[inline]
     pub fn has_rules(&self) -> bool {
         self.user().is_some_and(|user| {
-            !user.commands.is_empty() || !user.channels.is_empty() && !self.is_unrestricted()
+            !user.commands.is_empty() || !user.channels.is_empty() && !self.has_all_channels()
         })
+    }
+
+    /// Whether the caller may use every channel without a pattern.
+    #[inline]
+    pub fn has_all_channels(&self) -> bool {
+        self.is_unrestricted() && !self.user().is_some_and(User::has_reset_channels)
     }
 
     /// Whether this caller has every grant of `other`, and the same command rules.

@@ -13,6 +13,10 @@ const VERSION: u8 = 1;
 /// The longest name of a user or role.
 const MAX_NAME_BYTES: usize = 128;
 
+/// A channel pattern that matches nothing, which `resetchannels` stores. A user who has it needs channel patterns even
+/// with every permission. It is not a field of its own, because earlier releases disable a user with an unknown field.
+const NO_CHANNEL: &str = "[]";
+
 /// A user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -80,13 +84,35 @@ impl Default for User {
 impl User {
     /// Whether the command rules remove the whole category of a right, as `-@write` does. The user's grants and roles
     /// then give that right only to the Redis commands that later rules add.
+    ///
+    /// `-@admin` counts only after `-@all`. By itself it is the usual way to keep administration off the Redis port.
     pub fn is_banned_from(&self, right: Right) -> bool {
+        if right == Right::Admin && self.commands.first().is_none_or(|rule| rule != "-@all") {
+            return false;
+        }
         let decides = |rule: &&String| match rule.split_at_checked(2) {
-            Some(("+@" | "-@", category)) if category == right.name() => right != Right::Admin,
+            Some(("+@" | "-@", category)) if category == right.name() => true,
             _ => *rule == "+@all",
         };
         let last = self.commands.iter().rfind(decides);
         last.is_some_and(|rule| rule.starts_with('-'))
+    }
+
+    /// Removes all channel patterns, and the access to all channels that comes with having every permission.
+    pub fn reset_channels(&mut self) {
+        self.channels = vec![NO_CHANNEL.to_owned()];
+    }
+
+    /// Whether the channels were reset, so that only patterns give access to them.
+    pub fn has_reset_channels(&self) -> bool {
+        self.channels.iter().any(|pattern| pattern == NO_CHANNEL)
+    }
+
+    /// The channel patterns, as they are shown.
+    pub fn channel_patterns(&self) -> impl Iterator<Item = &String> {
+        self.channels
+            .iter()
+            .filter(|pattern| *pattern != NO_CHANNEL)
     }
 
     /// Whether the user is enabled and has a password, a token or `nopass`.
@@ -135,7 +161,8 @@ impl UserSet {
             let roles = user.roles.iter().filter_map(|role| self.role.get(role));
             let role_grants = roles.flat_map(|role| &role.grants);
             let mut all = user.grants.iter().chain(&user.elsewhere).chain(role_grants);
-            user.can_log_in() && all.any(|grant| *grant == global_admin)
+            let may_act = user.can_log_in() && !user.is_banned_from(Right::Admin);
+            may_act && all.any(|grant| *grant == global_admin)
         })
     }
 
@@ -241,6 +268,25 @@ mod tests {
             let error = decode::<User>(bad.as_bytes()).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn an_administrator_without_any_command_cannot_manage_users() {
+        let has_admin = |rules: &str| {
+            let user = User {
+                nopass: true,
+                grants: vec![Grant::everywhere(Right::Admin)],
+                commands: rules.split(' ').map(str::to_owned).collect(),
+                ..User::default()
+            };
+            let user_set = UserSet {
+                user: [("ada".to_owned(), user)].into(),
+                ..UserSet::default()
+            };
+            user_set.has_admin()
+        };
+        assert!(has_admin("+@all -@admin"));
+        assert!(!has_admin("-@all -@admin"));
     }
 
     #[test]
