@@ -76,6 +76,7 @@ impl Subscribers for Receiver {
 
     fn deliver(&self, message: Message<'_>) {
         if let Some(shared) = self.0.upgrade() {
+            shared.core.store().record_relay_call();
             deliver(&shared, message);
         }
     }
@@ -94,6 +95,7 @@ impl Subscribers for Receiver {
     fn answer(&self, call: &[u8]) -> Option<Vec<u8>> {
         let shared = self.0.upgrade()?;
         let (setting, items) = wire::decode(call)?;
+        shared.core.store().record_relay_call();
         shared.notifications.adopt(setting);
         let answers: Vec<_> = items
             .iter()

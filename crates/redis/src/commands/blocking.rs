@@ -74,11 +74,17 @@ impl Context {
     /// Takes the wait that the last command declared, if that command replied null. Its reply begins at offset
     /// `reply_at`.
     pub fn take_wait(&mut self, reply_at: usize) -> Option<WaitSpec> {
+        let is_waiting = self.is_waiting(reply_at);
+        self.wait.take().filter(|_| is_waiting)
+    }
+
+    /// Whether [`Context::take_wait`] would return a wait.
+    pub(crate) fn is_waiting(&self, reply_at: usize) -> bool {
         let is_null = matches!(
             self.out.bytes.get(reply_at..),
             Some(b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
         );
-        self.wait.take().filter(|_| is_null)
+        is_null && self.wait.is_some()
     }
 
     /// Filters the lookup of a key that the running command waits for. A key of another type fails a new command. For

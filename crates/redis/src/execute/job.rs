@@ -314,6 +314,12 @@ impl CommandJob {
                 return Err(Wait::Ack.into());
             }
             done?;
+            if request.blocking.is_some() && !context.is_waiting(reply_at) {
+                // The caller may have been revoked before this data was written. Check that after the read, because
+                // entries can be applied at any time.
+                let check_users = || Ok(context.store().require_same_users(context.caller())?);
+                read_or_stop(context.may_block, check_users)?;
+            }
             let reply_bytes = context.out.bytes.len() - reply_at + found_bytes;
             if request.result_slot.is_some() {
                 stored_result::admit_reply(context.redis(), reply_bytes)?;

@@ -160,7 +160,11 @@ pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Deliv
         if let Some(id) = delivery.id {
             id.encode(&mut out);
         }
-        caller.encode_with_rules(&mut out);
+        if request.blocking.is_some() {
+            caller.encode_with_stamp(&mut out);
+        } else {
+            caller.encode_with_rules(&mut out);
+        }
         put_bytes(
             &mut out,
             request.namespace.as_deref().unwrap_or_default().as_bytes(),

@@ -238,6 +238,11 @@ impl Socket {
                 [only] => only.clone(),
                 several => several.concat().into(),
             };
+            if session.store().lacks_lease_for(session.service().caller()) {
+                // A node that has just returned gets messages before it learns of revocations.
+                let core = session.shared.core.clone();
+                core.store().try_confirm_users_after_return().await;
+            }
             if session.check_login() {
                 let may_read_ahead = !session.is_unauthenticated();
                 self.write_bytes(&concatenated, may_read_ahead).await?;

@@ -10,6 +10,7 @@ use firn_service::redis::spec::DIAGNOSTICS;
 use crate::auth::{log_in_by_certificate, may_use, may_use_all};
 use crate::command::{Command, CommandHandler, allowed_for, allowed_on_sentinel};
 use crate::parse::Args;
+use crate::session::nodes::is_publish;
 use crate::session::{CommandError, Session, command_error, command_error_with};
 use crate::tracking::options::TrackingOptions;
 use crate::wait::{SessionResult, Stop, WaitResult};
@@ -18,6 +19,15 @@ const LOGIN_ENDED: &str = "NOAUTH The login of this connection has ended: its us
                            credential was removed. Connect and authenticate again.";
 const SUBSCRIPTION_DENIED: &str = "NOPERM The user of this connection may not see what the connection subscribes to, \
                               monitors or tracks. Connect again.";
+
+/// Whether a command changes this node, or shows the data of other clients. `ACL` passes a read barrier of its own, and
+/// `CLIENT NO-EVICT` concerns only its connection.
+fn administers_node(command: &Command) -> bool {
+    let is_exempt = command.is_in(DIAGNOSTICS)
+        || command.container() == Some("acl")
+        || command.name == "client|no-evict";
+    command.is("admin") && !is_exempt
+}
 
 impl Session {
     /// Authenticates the connection. The first call starts the check, and the second applies its result.
@@ -128,10 +138,12 @@ impl Session {
         };
         let is_needed = is_first_run
             && self.service().caller().login().is_some()
-            && !self.store().has_recent_users()
-            && self.runs_any(command, args, needs_leader);
+            && !self.store().has_recent_users();
         if !is_needed {
             return Ok(());
+        }
+        if !self.runs_any(command, args, needs_leader) {
+            return self.try_confirm_users(command, args);
         }
         if let Some(error) = self.consistency.users_error.clone() {
             return Err(self.refuse_unconfirmed(command, error));
@@ -139,6 +151,26 @@ impl Session {
         let core = self.shared.core.clone();
         let confirmed = async move { WaitResult::Users(core.store().confirm_users().await) };
         Err(Stop::look_up(confirmed))
+    }
+
+    /// Like `confirm_users`, for the commands that also work without a quorum. They run even if no leader answers.
+    fn try_confirm_users(&self, command: &Command, args: Args<'_>) -> SessionResult {
+        let administers = self.runs_any(command, args, |command, _| administers_node(command));
+        let publishes = self.runs_any(command, args, |command, _| is_publish(command));
+        let is_stored = self.service().caller().users_stamp().is_some();
+        let is_needed = administers || publishes && self.store().has_just_returned();
+        if !is_stored || !is_needed {
+            return Ok(());
+        }
+        let core = self.shared.core.clone();
+        Err(Stop::look_up(async move {
+            if administers {
+                core.store().try_confirm_users().await;
+            } else {
+                core.store().try_confirm_users_after_return().await;
+            }
+            WaitResult::Users(Ok(()))
+        }))
     }
 
     fn refuse_unconfirmed(&mut self, command: &Command, error: Error) -> Stop {

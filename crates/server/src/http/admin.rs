@@ -88,10 +88,18 @@ pub(crate) fn compactions(frontend: &RequestHandler, query: Option<&str>) -> Res
 }
 
 /// `DELETE /v1/admin/compact`.
-pub(crate) fn cancel_compactions(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
+pub(crate) async fn cancel_compactions(
+    frontend: &RequestHandler,
+    query: Option<&str>,
+) -> Result<Reply> {
     let params = Params::parse(query, &["ns"])?;
     let namespace = params.text("ns")?.unwrap_or(DEFAULT_NAMESPACE);
-    frontend.service.cancel_compactions(namespace)?;
+    let service = &frontend.service;
+    service
+        .store()
+        .confirm_administrator(service.caller())
+        .await?;
+    service.cancel_compactions(namespace)?;
     Ok(empty(StatusCode::NO_CONTENT))
 }
 

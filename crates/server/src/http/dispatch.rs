@@ -309,7 +309,7 @@ impl RequestHandler {
             Target::Flush => admin::flush(self, query).await,
             Target::Compact => match parts.method {
                 Method::POST => admin::compact(self, query).await,
-                Method::DELETE => admin::cancel_compactions(self, query),
+                Method::DELETE => admin::cancel_compactions(self, query).await,
                 _ => admin::compactions(self, query),
             },
             Target::Checkpoint => admin::checkpoint(self, query, body).await,

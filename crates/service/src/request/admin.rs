@@ -41,6 +41,7 @@ impl Service {
     pub fn flush(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.caller().require_global(Right::Admin)?;
+            self.store().confirm_administrator(self.caller()).await?;
             let service = self.clone();
             self.store()
                 .blocking(move || Ok(service.store().engine().flush()?))
@@ -74,6 +75,7 @@ impl Service {
             self.store()
                 .scope_of(self.caller(), namespace)?
                 .need_admin()?;
+            self.store().confirm_administrator(self.caller()).await?;
             let service = self.clone();
             let scoped = self.store().scoped_namespace(self.caller(), namespace)?;
             let compact = move || {
@@ -115,6 +117,7 @@ impl Service {
         Box::pin(async move {
             self.caller().require_global(Right::Admin)?;
             self.check_can_checkpoint()?;
+            self.store().confirm_administrator(self.caller()).await?;
             let name =
                 name.unwrap_or_else(|| format!("checkpoint-{}", self.store().clock().unix_ms()));
             let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);

@@ -36,6 +36,7 @@ impl Service {
         Box::pin(async move {
             self.caller().require_global(Right::Admin)?;
             self.check_can_checkpoint()?;
+            self.store().confirm_administrator(self.caller()).await?;
             let service = self.clone();
             self.store()
                 .blocking(move || {
@@ -96,6 +97,7 @@ impl Service {
     ) -> BoxFuture<'a, Result<Vec<u8>>> {
         Box::pin(async move {
             self.caller().require_global(Right::Admin)?;
+            self.store().check_login(self.caller()).await?;
             let checkpoint = self
                 .inner
                 .temp_checkpoints
@@ -142,6 +144,7 @@ impl Service {
     pub fn remove_temp_checkpoint<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.caller().require_global(Right::Admin)?;
+            self.store().check_login(self.caller()).await?;
             let checkpoint = self
                 .inner
                 .temp_checkpoints

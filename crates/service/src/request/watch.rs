@@ -476,9 +476,7 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
             }
         };
         let generation = core.store().access().generation();
-        if let Err(refused) = feed.permit.renew(core.store().access()) {
-            while feed.sink.take().is_some() {}
-            feed.sink.failed(refused);
+        if !check_output(core, &mut feed.permit, &mut feed.sink).await {
             send(&mut feed, chunks).await;
             return None;
         }
@@ -555,6 +553,26 @@ pub(crate) async fn stream_changes<S: StreamEncoder>(
         }
         feed.watch.set_idle(false);
     }
+}
+
+/// Checks the permit against users that are at least as new as this node's changes in the sink. If that fails, replaces
+/// the sink's content by the error, and returns `false`.
+pub(crate) async fn check_output<S: StreamEncoder>(
+    core: &Core,
+    permit: &mut Permit,
+    sink: &mut S,
+) -> bool {
+    let store = core.store();
+    let mut loaded = Ok(());
+    if sink.waiting_bytes() > 0 && permit.caller.users_stamp().is_some() {
+        loaded = store.load_applied_users().await;
+    }
+    let Err(refused) = loaded.and_then(|()| permit.renew(store.access())) else {
+        return true;
+    };
+    while sink.take().is_some() {}
+    sink.failed(refused);
+    false
 }
 
 /// Sends all buffered chunks and returns their number, or `None` if the receiver is gone.

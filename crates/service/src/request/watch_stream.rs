@@ -15,7 +15,9 @@ use firn_store::watch::sink::{Progress, Sink, StreamEncoder};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::request::watch::{CHUNK_BYTES, Feed, Heartbeat, WatchQuery, stream_changes};
+use crate::request::watch::{
+    CHUNK_BYTES, Feed, Heartbeat, WatchQuery, check_output, stream_changes,
+};
 use crate::request::watch_time::TimeReports;
 use crate::service::{Core, Service};
 
@@ -185,18 +187,34 @@ async fn stream_shards<S: StreamEncoder>(
             feed.begin_catching_up(true);
         }
         let generation = core.store().access().generation();
-        let filled = feed.permit.renew(core.store().access());
-        let is_waiting = match filled.and_then(|()| feed.fill(CHUNK_BYTES)) {
+        if let Err(refused) = feed.permit.renew(core.store().access()) {
+            break Some(refused);
+        }
+        // The changes of other shards also reach a node that gets no changes of users from its own.
+        let is_paused = core.store().lacks_lease_for(&feed.permit.caller);
+        let filled = if is_paused {
+            Ok(true)
+        } else {
+            feed.fill(CHUNK_BYTES)
+        };
+        if !check_output(core, &mut feed.permit, &mut feed.sink).await {
+            return send(&mut feed.sink, chunks).await;
+        }
+        let is_waiting = match filled {
             Ok(is_waiting) => is_waiting,
             Err(error) => break Some(error),
         };
         if let Err(error) = times.check_clock(core.store()) {
             break Some(error);
         }
-        let unreachable_at = feed.next_unreachable_at();
+        let unreachable_at = if is_paused {
+            None
+        } else {
+            feed.next_unreachable_at()
+        };
         let is_idle = last_sent.elapsed() >= heartbeat && feed.sink.waiting_bytes() == 0;
         let mut time_ms = None;
-        if is_waiting && feed.has_caught_up() {
+        if is_waiting && !is_paused && feed.has_caught_up() {
             time_ms = times.finish().filter(|_| !feed.lacks_a_shard());
         }
         if is_idle || time_ms.is_some() || feed.unreachable() != reported_unreachable {
@@ -210,16 +228,19 @@ async fn stream_shards<S: StreamEncoder>(
         tokio::select! {
             biased;
             () = core.store().draining() => {
-                // The token remains valid if this fails.
-                let _ = timeout(LAST_READ, read_own_shard(&mut feed)).await;
+                if !is_paused {
+                    // The token remains valid if this fails.
+                    let _ = timeout(LAST_READ, read_own_shard(&mut feed)).await;
+                }
                 break None;
             }
             () = chunks.closed() => return None,
             error = &mut cut_off => break Some(error),
             () = std::future::ready(()), if !is_waiting => {}
-            changed = feed.changed(), if is_waiting => if let Err(error) = changed {
+            changed = feed.changed(), if is_waiting && !is_paused => if let Err(error) = changed {
                 break Some(error);
             },
+            () = async { core.store().wait_for_users_lease().await }, if is_paused => {}
             () = core.store().access().changed_since(generation) => {}
             () = times.due() => {}
             () = sleep_until(next_report) => {}

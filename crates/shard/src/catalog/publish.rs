@@ -8,6 +8,7 @@ use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::tasks::join_all;
 use firn_replica::transport::BoxFuture;
+use firn_store::access::absence::UsersSource;
 use firn_store::error::{Error, Result};
 use tokio::time::timeout;
 
@@ -42,6 +43,15 @@ impl Serve for VersionCall {
             catalog.members.shard_state()?.catalog.number,
             catalog.members.shard_list()?,
         ))
+    }
+}
+
+impl UsersSource for Catalog {
+    fn copy_users(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // If shard 0 does not answer, the background task copies the catalog later.
+            let _ = self.catch_up().await;
+        })
     }
 }
 

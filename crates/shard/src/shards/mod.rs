@@ -105,6 +105,7 @@ impl Shards {
         let committer = Committer::new(&kv, &indexes, &rpc, &router, &agreement);
         let scanner = Scanner::new(&kv, &rpc, &router, &committer);
         let catalog = Catalog::new(&rpc, &agreement, &committer);
+        store.set_users_source(Arc::<Catalog>::downgrade(&catalog));
         let mover = Mover::new(&indexes, &rpc, &router, &agreement, &committer, &catalog);
         let balancer = Balancer::new(&rpc, &catalog, &mover);
         let watcher = Watcher::new(&rpc, &router, &committer, &catalog);

@@ -20,6 +20,11 @@ const NODE: &str = "node:";
 /// The first byte of an encoded caller.
 const UNRESTRICTED_TAG: u8 = 0;
 const USER_TAG: u8 = 1;
+/// A user whose list of channels holds its stamp instead. Earlier releases read it like [`USER_TAG`].
+const STAMPED_USER_TAG: u8 = 2;
+
+/// Identifies one state of the stored users. It is the same on all nodes and shards that have that state.
+pub type UsersStamp = u64;
 
 /// A client's identity and permissions. Cheap to clone.
 #[derive(Clone)]
@@ -40,6 +45,7 @@ struct Identity {
     grants: Vec<Grant>,
     has_all_rights: bool,
     is_admin: bool,
+    users_stamp: Option<UsersStamp>,
     scopes: RwLock<Vec<(Box<str>, Scope)>>,
 }
 
@@ -65,6 +71,16 @@ impl Caller {
 
     /// A user with the given grants, which must include those of its roles.
     pub fn of(name: &str, user: Arc<User>, grants: Vec<Grant>) -> Self {
+        Self::stamped(name, user, grants, None)
+    }
+
+    /// Like [`Caller::of`], with the stamp of the stored users from which it was read.
+    pub(crate) fn stamped(
+        name: &str,
+        user: Arc<User>,
+        grants: Vec<Grant>,
+        users_stamp: Option<UsersStamp>,
+    ) -> Self {
         let all = Right::ALL.map(Grant::everywhere);
         let has_all_rights = all.iter().all(|grant| grants.contains(grant));
         let identity = Identity {
@@ -73,6 +89,7 @@ impl Caller {
             user,
             grants,
             has_all_rights,
+            users_stamp,
             scopes: RwLock::default(),
         };
         Self(Some(Arc::new(identity)), None)
@@ -87,6 +104,12 @@ impl Caller {
     #[inline]
     pub fn login(&self) -> Option<Login> {
         self.1
+    }
+
+    /// The state of the users from which this caller was read. `None` unless it is a stored user.
+    #[inline]
+    pub fn users_stamp(&self) -> Option<UsersStamp> {
+        self.0.as_ref()?.users_stamp
     }
 
     /// Whether the client still has to authenticate.
@@ -121,11 +144,7 @@ impl Caller {
             return put_u8(out, UNRESTRICTED_TAG);
         };
         put_u8(out, USER_TAG);
-        put_bytes(out, identity.name.as_bytes());
-        put_varint_u64(out, identity.grants.len() as u64);
-        for grant in &identity.grants {
-            put_bytes(out, grant.to_string().as_bytes());
-        }
+        identity.encode(out);
     }
 
     /// Like [`Caller::encode`], followed by the user's command rules and channel patterns.
@@ -136,16 +155,26 @@ impl Caller {
             .iter()
             .flat_map(|user| [&user.commands, &user.channels])
         {
-            put_varint_u64(out, rules.len() as u64);
-            rules
-                .iter()
-                .for_each(|rule| put_bytes(out, rule.as_bytes()));
+            put_texts(out, rules);
         }
     }
 
-    /// Reads what [`Caller::encode`] or [`Caller::encode_with_rules`] wrote.
+    /// Like [`Caller::encode_with_rules`], for a blocking command. That uses no channels, so the stamp takes their
+    /// place. A new field would make earlier releases refuse the request.
+    pub fn encode_with_stamp(&self, out: &mut Vec<u8>) {
+        let (Some(identity), Some(stamp)) = (&self.0, self.users_stamp()) else {
+            return self.encode_with_rules(out);
+        };
+        put_u8(out, STAMPED_USER_TAG);
+        identity.encode(out);
+        put_texts(out, &identity.user.commands);
+        put_texts(out, &[stamp.to_string()]);
+    }
+
+    /// Reads what [`Caller::encode`] or one of its variants wrote.
     pub fn decode(r: &mut Reader<'_>, has_rules: bool) -> Option<Self> {
-        if r.u8()? == UNRESTRICTED_TAG {
+        let tag = r.u8()?;
+        if tag == UNRESTRICTED_TAG {
             return Some(Self::UNRESTRICTED);
         }
         let name = std::str::from_utf8(r.bytes()?).ok()?;
@@ -163,7 +192,11 @@ impl Caller {
                 rules.push(std::str::from_utf8(r.bytes()?).ok()?.to_owned());
             }
         }
-        Some(Self::of(name, Arc::new(user), grants))
+        let mut stamp = None;
+        if tag == STAMPED_USER_TAG {
+            stamp = Some(user.channels.pop()?.parse().ok()?);
+        }
+        Some(Self::stamped(name, Arc::new(user), grants, stamp))
     }
 
     /// The user's record, or `None` when access control is off.
@@ -248,7 +281,22 @@ impl Caller {
     }
 }
 
+fn put_texts(out: &mut Vec<u8>, texts: &[String]) {
+    put_varint_u64(out, texts.len() as u64);
+    for text in texts {
+        put_bytes(out, text.as_bytes());
+    }
+}
+
 impl Identity {
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self.name.as_bytes());
+        put_varint_u64(out, self.grants.len() as u64);
+        for grant in &self.grants {
+            put_bytes(out, grant.to_string().as_bytes());
+        }
+    }
+
     fn scope(&self, namespace: &str) -> Scope {
         if self.has_all_rights {
             return Scope::EVERYTHING;
@@ -272,6 +320,23 @@ impl Identity {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stamp_is_encoded_in_the_place_of_the_channels() {
+        let user = User {
+            commands: vec!["+blpop".into()],
+            channels: vec!["news".into()],
+            ..User::default()
+        };
+        let grants = vec![Grant::everywhere(Right::Read)];
+        let caller = Caller::stamped("ada", Arc::new(user), grants, Some(42));
+        let mut bytes = Vec::new();
+        caller.encode_with_stamp(&mut bytes);
+        assert_eq!(bytes, b"\x02\x03ada\x01\x04read\x01\x06+blpop\x01\x0242");
+        let decoded = Caller::decode(&mut Reader::new(&bytes), true).unwrap();
+        assert_eq!(decoded.users_stamp(), Some(42));
+        assert!(decoded.covers(&caller) && decoded.user().unwrap().channels.is_empty());
+    }
 
     #[test]
     fn a_caller_has_the_granted_permissions() {

@@ -8,7 +8,8 @@ use firn_api::code::Code;
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::access::caller::{Caller, Login};
+use crate::access::absence::Absences;
+use crate::access::caller::{Caller, Login, UsersStamp};
 use crate::access::configured::Configured;
 use crate::access::credential::{
     Credential, Markers, {self},
@@ -103,6 +104,7 @@ impl Directory {
         mut user_set: UserSet,
         configured: &Configured,
         markers: &Markers,
+        stamp: Option<UsersStamp>,
         generation: u64,
     ) -> Self {
         let has_own_users = !user_set.user.is_empty();
@@ -118,9 +120,11 @@ impl Directory {
         for (name, user) in user_set.user.iter().filter(|(_, user)| user.enabled) {
             let grants = own_and_role_grants(&user_set, user);
             let user = Arc::new(user.clone());
+            let is_configured = name == DEFAULT_USER && configured.default_password.is_some();
+            let stamp = if is_configured { None } else { stamp };
             let caller_with = |own: &[Grant], from_patterns: &[Grant]| {
                 let all = [own, &configured.in_all_databases(from_patterns)].concat();
-                Caller::of(name, Arc::clone(&user), all)
+                Caller::stamped(name, Arc::clone(&user), all, stamp)
             };
             let mut unbanned = grants.clone();
             unbanned.retain(|grant| !user.is_banned_from(grant.right));
@@ -191,6 +195,8 @@ pub struct Access {
     has_stored_users: AtomicBool,
     /// Until when a node [trusts those users](crate::store::recent_users), in milliseconds of the monotonic clock.
     pub(crate) lease_end_ms: AtomicU64,
+    /// How long a node that has been away waits for newer users.
+    pub(crate) absences: Absences,
     directory: RwLock<Arc<Directory>>,
     /// Notified when the generation changes.
     changed: Notify,
@@ -229,6 +235,7 @@ impl Access {
             loaded: AtomicU64::new(UNKNOWN),
             has_stored_users: AtomicBool::new(false),
             lease_end_ms: AtomicU64::new(0),
+            absences: Absences::default(),
             directory: RwLock::default(),
             changed: Notify::new(),
             verified: PasswordCache::default(),
@@ -291,26 +298,37 @@ impl Access {
     /// Replaces the users and roles.
     #[inline]
     pub fn set(&self, user_set: UserSet) {
-        self.set_with_markers(user_set, &Markers::new());
+        self.set_with_markers(user_set, &Markers::new(), None);
     }
 
     /// Replaces the users with those of the store, whose credentials have markers.
-    pub(crate) fn set_with_markers(&self, user_set: UserSet, markers: &Markers) {
+    pub(crate) fn set_with_markers(
+        &self,
+        user_set: UserSet,
+        markers: &Markers,
+        stamp: Option<UsersStamp>,
+    ) {
         let has_users = !user_set.user.is_empty();
-        self.replace(user_set, markers, has_users);
+        self.replace(user_set, markers, stamp, has_users);
     }
 
     /// Removes all users. If `stays_on`, authentication remains required, so that no stored user can get in.
     pub(crate) fn set_locked(&self, stays_on: bool) {
-        self.replace(UserSet::default(), &Markers::new(), stays_on);
+        self.replace(UserSet::default(), &Markers::new(), None, stays_on);
     }
 
-    fn replace(&self, user_set: UserSet, markers: &Markers, needs_login: bool) {
+    fn replace(
+        &self,
+        user_set: UserSet,
+        markers: &Markers,
+        stamp: Option<UsersStamp>,
+        needs_login: bool,
+    ) {
         let configured = self.configured();
         let has_password = configured.default_password.is_some();
         let is_on = self.settings.is_required || self.is_from_file() || has_password || needs_login;
         let current = self.directory.upgradable_read();
-        let next = current.next(user_set, configured, markers, self.generation() + 1);
+        let next = current.next(user_set, configured, markers, stamp, self.generation() + 1);
         let mut current = RwLockUpgradableReadGuard::upgrade(current);
         let has_stored_users = next.has_own_users && !self.is_from_file();
         self.has_stored_users
@@ -537,7 +555,7 @@ mod tests {
         assert!(access.current_caller(&ada).is_none() && access.current_caller(&bob).is_some());
         // A node that missed the deletion sees only the new marker.
         let ada = access.log_in_by_name("ada").unwrap();
-        access.set_with_markers(users(), &[(Credential::Name.key("ada"), 7)].into());
+        access.set_with_markers(users(), &[(Credential::Name.key("ada"), 7)].into(), None);
         assert!(access.current_caller(&ada).is_none() && access.current_caller(&bob).is_some());
     }
 

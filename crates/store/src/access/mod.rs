@@ -6,6 +6,7 @@
 //! Users are kept in a file or in the store itself, where they are replicated and backed up. If there are no users,
 //! authentication is off and every client has every permission.
 
+pub mod absence;
 pub mod caller;
 mod configured;
 pub mod credential;

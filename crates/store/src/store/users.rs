@@ -7,6 +7,7 @@ use firn_api::code::Code;
 use firn_engine::{Entry, ScanOptions};
 use firn_replica::transport::BoxFuture;
 
+use crate::access::caller::UsersStamp;
 use crate::access::credential::{MARKER_PREFIX, Markers};
 use crate::access::user::decode;
 use crate::access::{Role, USERS, User, UserSet};
@@ -42,6 +43,28 @@ pub struct UserEdits {
     pub existed: usize,
 }
 
+/// Identifies a state of the stored users, by their entry `changed`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UsersVersion {
+    /// The entry's version, which differs between shards.
+    pub version: u64,
+    /// The entry's value, which each change draws at random.
+    pub stamp: UsersStamp,
+}
+
+impl UsersVersion {
+    fn of(changed: Option<Entry>) -> Self {
+        let Some(changed) = changed else {
+            return Self::default();
+        };
+        let stamp = changed.value.first_chunk().copied().unwrap_or_default();
+        Self {
+            version: changed.version.0,
+            stamp: UsersStamp::from_le_bytes(stamp),
+        }
+    }
+}
+
 /// Whether users and roles were reloaded.
 type WasReloaded = bool;
 
@@ -70,8 +93,8 @@ impl Store {
         })
     }
 
-    /// Reads the users from the local store, with the version of `changed` and the credential markers.
-    pub fn stored_users(&self) -> Result<(u64, UserSet, Markers)> {
+    /// Reads the users from the local store, with their version and the credential markers.
+    pub fn stored_users(&self) -> Result<(UsersVersion, UserSet, Markers)> {
         let db = self.engine();
         let namespace = match db.namespace(USERS) {
             Ok(namespace) => namespace,
@@ -113,11 +136,12 @@ impl Store {
                 markers.insert(key, scan.version().0);
             }
         }
-        Ok((
-            changed.map_or(0, |entry| entry.version.0),
-            user_set,
-            markers,
-        ))
+        Ok((UsersVersion::of(changed), user_set, markers))
+    }
+
+    /// The version of the users in the local store.
+    pub(crate) fn stored_users_version(&self) -> Result<UsersVersion> {
+        self.system_entry(USERS, CHANGED).map(UsersVersion::of)
     }
 
     /// Whether the users in effect are those of the local store.
@@ -126,8 +150,7 @@ impl Store {
         let stored_version = if self.is_retired() {
             RETIRED
         } else {
-            self.system_entry(USERS, CHANGED)?
-                .map_or(0, |entry| entry.version.0)
+            self.stored_users_version()?.version
         };
         Ok(access.is_from_file() || stored_version == access.loaded.load(Ordering::Acquire))
     }
@@ -153,9 +176,9 @@ impl Store {
             access.loaded.store(RETIRED, Ordering::Release);
             return Ok(true);
         }
-        let (version, user_set, markers) = self.stored_users()?;
-        access.set_with_markers(user_set, &markers);
-        access.loaded.store(version, Ordering::Release);
+        let (stored, user_set, markers) = self.stored_users()?;
+        access.set_with_markers(user_set, &markers, Some(stored.stamp));
+        access.loaded.store(stored.version, Ordering::Release);
         Ok(true)
     }
 

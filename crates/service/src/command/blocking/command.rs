@@ -147,6 +147,20 @@ impl Waiters {
         ))
     }
 
+    async fn try_once(
+        &self,
+        caller: &Caller,
+        attempt: &Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Answer {
+        // A command with keys of several shards may run on this node, where the owners of its data do not check it.
+        if self.store.lacks_lease_for(caller) {
+            self.store.confirm_users().await?;
+        }
+        let router = &self.command_router;
+        router.execute_over_shards(caller, attempt, unblock).await
+    }
+
     /// Runs a blocking command until it has data, or its wait ends.
     pub(crate) async fn try_until_served(
         self: &Arc<Self>,
@@ -225,10 +239,7 @@ impl Waiters {
                 .filter(|_| !destinations.is_empty())
                 .map(|wakeup| AwaitedWrite::begin(self, &destinations, &entry.writers(wakeup)));
             entry.is_trying.store(true, Ordering::Relaxed);
-            let answer = self
-                .command_router
-                .execute_over_shards(caller, &attempt, unblock)
-                .await;
+            let answer = self.try_once(caller, &attempt, unblock).await;
             entry.is_trying.store(false, Ordering::Relaxed);
             let mut response = match answer {
                 Ok(response) => response,

@@ -2,15 +2,25 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use firn_api::code::Code;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::request::drop_steps::position_of_drop;
-use firn_redis::request::{CommandRequest, CommandResponse};
+use firn_redis::request::{Blocked, Blocking, CommandRequest, CommandResponse};
 use firn_replica::cancellation::shielded;
 use firn_replica::transport::BoxFuture;
+use firn_store::error::Error;
+use firn_store::store::recent_users::OTHER_USERS;
+use tokio::time::{Instant, sleep};
 
 use crate::service::{Core, Service};
+
+/// The pause before a blocking command is sent again to a shard that has other users than this node.
+const OTHER_USERS_PAUSE: Duration = Duration::from_millis(20);
+/// How long such a command is sent again. Shards that reach shard 0 copy a change of users well within this time.
+const OTHER_USERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Service {
     /// Runs commands, and returns when their writes are acknowledged.
@@ -43,7 +53,51 @@ impl Service {
         if let Some(at) = position_of_drop(request) {
             return self.execute_up_to_drop(request, at, unblock).await;
         }
+        if let Some(blocking) = request.blocking
+            && self.caller().users_stamp().is_some()
+        {
+            return self.execute_blocking(request, blocking, unblock).await;
+        }
         self.route_and_execute(request, unblock).await
+    }
+
+    /// Runs a blocking command of a stored user. A node that has data for it, but other users, refuses it. This node
+    /// then catches up, and reports the command as still blocked, so that the front end checks it again.
+    fn execute_blocking<'a>(
+        &'a self,
+        request: &'a Arc<CommandRequest>,
+        blocking: Blocking,
+        unblock: &'a Unblock,
+    ) -> BoxFuture<'a, Result<CommandResponse, CommandError>> {
+        Box::pin(async move {
+            let store = self.store();
+            let since_ms = blocking.since_ms.unwrap_or_else(|| store.time_ms());
+            let mut deadline = None;
+            loop {
+                match self.route_and_execute(request, unblock).await {
+                    Err(CommandError::Failed(error)) if error.detail == OTHER_USERS => {}
+                    answer => return answer,
+                }
+                let deadline = *deadline.get_or_insert(Instant::now() + OTHER_USERS_TIMEOUT);
+                // A blocked client keeps waiting through an outage.
+                let _ = store.confirm_users().await;
+                let is_current = matches!(store.access().renewed(self.caller()), Ok(None));
+                if !is_current || unblock.is_set() {
+                    let timeout = Duration::MAX;
+                    return Ok(CommandResponse {
+                        blocked: Some(Blocked { since_ms, timeout }),
+                        db: request.db,
+                        ..CommandResponse::default()
+                    });
+                }
+                if Instant::now() >= deadline {
+                    let detail = "this node and the owner of the keys have different users, because one has missed a \
+                                  change; nothing was done: try another node";
+                    return Err(Error::new(Code::NoLeader, detail).into());
+                }
+                sleep(OTHER_USERS_PAUSE).await;
+            }
+        })
     }
 
     pub(super) async fn route_and_execute(

@@ -10,6 +10,7 @@ use firn_service::access::rate_limit::Client;
 use firn_service::access::secret::Digest;
 use firn_service::access::{Credentials, Grant, Right, User};
 use firn_service::error::Result;
+use firn_service::range::Range;
 use firn_service::request::kv::Write;
 use firn_service::{Caller, Consistency, Core, Service};
 use firn_sim::cluster::{self, Cluster};
@@ -17,18 +18,18 @@ use tokio::time::sleep;
 
 use crate::scenarios::{booted, follower_of, simulate};
 
-fn core_of(cluster: &Cluster, id: NodeId) -> Core {
+pub(crate) fn core_of(cluster: &Cluster, id: NodeId) -> Core {
     cluster.endpoints().lock()[&id].core.clone()
 }
 
 /// Logs in with a token that equals the user's name.
-async fn log_in(core: &Core, name: &str) -> Result<Service> {
+pub(crate) async fn log_in(core: &Core, name: &str) -> Result<Service> {
     let from = Client::Identity(name.into());
     let caller = core.login(&from, &Credentials::Token(name.into())).await?;
     Ok(core.serve(caller))
 }
 
-async fn create_user(admin: &Service, name: &str) {
+pub(crate) async fn create_user(admin: &Service, name: &str) {
     let user = User {
         tokens: [("label".into(), Digest::of(name.as_bytes()).to_string())].into(),
         grants: Right::ALL.map(Grant::everywhere).into(),
@@ -40,7 +41,7 @@ async fn create_user(admin: &Service, name: &str) {
         .unwrap();
 }
 
-async fn put(service: &Service) -> Result<()> {
+pub(crate) async fn put(service: &Service) -> Result<()> {
     let write = Write {
         key: Bytes::from_static(b"key"),
         value: Some(Bytes::from_static(b"value")),
@@ -58,7 +59,7 @@ async fn get(service: &Service, consistency: Consistency) -> Result<()> {
 
 /// A cluster whose follower is cut off, and has missed that `leaver` was deleted and `newcomer` created. Also returns
 /// that follower, and the login of `leaver` there.
-async fn with_outdated_follower() -> (Cluster, Core, Service) {
+pub(crate) async fn with_outdated_follower() -> (Cluster, Core, Service) {
     let (cluster, leader) = booted(1, 3).await;
     cluster.node(leader).upgrade().await.unwrap();
     let follower = follower_of(&cluster, leader);
@@ -87,7 +88,11 @@ async fn with_outdated_follower() -> (Cluster, Core, Service) {
 fn a_node_that_returns_refuses_a_deleted_user() {
     type Request =
         for<'a> fn(&'a Service) -> std::pin::Pin<Box<dyn Future<Output = Result<()>> + 'a>>;
-    let requests: [Request; 4] = [
+    let requests: [Request; 8] = [
+        |service| Box::pin(async { service.create_temp_checkpoint().await.map(drop) }),
+        |service| Box::pin(async { service.checkpoint(None).await.map(drop) }),
+        |service| service.flush(),
+        |service| service.compact("default", Range::default()),
         |service| Box::pin(put(service)),
         |service| Box::pin(get(service, Consistency::Linearizable)),
         |service| Box::pin(async { service.create_namespace("new").await.map(drop) }),
@@ -126,6 +131,20 @@ fn a_node_that_is_cut_off_serves_stale_reads_and_gives_no_final_refusal() {
         assert!(put(&leaver).await.unwrap_err().code.is_transient());
         let refused = log_in(&core, "newcomer").await.err().unwrap();
         assert_eq!(refused.code, Code::NoLeader);
+    });
+}
+
+#[test]
+fn a_node_without_a_quorum_serves_its_administrator_until_it_learns_of_the_deletion() {
+    simulate(async {
+        let (cluster, core, leaver) = with_outdated_follower().await;
+        leaver.stats().await.unwrap();
+        let copy = leaver.create_temp_checkpoint().await.unwrap();
+        let read = || leaver.temp_checkpoint_file(&copy.copy, &copy.files[0].name, (0, 0));
+        read().await.unwrap();
+        cluster.heal();
+        core.store().metadata_barrier().await.unwrap();
+        assert_eq!(read().await.unwrap_err().code, Code::Unauthenticated);
     });
 }
 

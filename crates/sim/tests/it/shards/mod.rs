@@ -2,3 +2,4 @@
 
 mod routing;
 pub(crate) mod scenarios;
+mod users;

@@ -26,7 +26,7 @@ fn running_request_of(server: &Running, user: &str) -> Service {
 /// Tries to delete ada, to give eve the record `eve`, and to create a role. Asserts that each fails with `code`, and
 /// changes nothing.
 async fn assert_changes_nothing(server: &Running, request: &Service, eve: User, code: Code) {
-    let version = || server.service.store().stored_users().unwrap().0;
+    let version = || server.service.store().stored_users().unwrap().0.version;
     let before = version();
     let restore = move |_| Ok(Some(eve.clone()));
     let create = |_| Ok(Some(Role::default()));
