@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use firn_api::code::Code;
 use firn_api::http::UserBody;
 use firn_api::text::percent_encode;
 use firn_client::blocking::Client;
@@ -206,6 +207,30 @@ fn missing(kind: &str, name: &str) -> Failure {
     Failure::new(Exit::NotFound, detail)
 }
 
+/// Reports the outcome of a deletion. Send it even if the user or role is not listed: only its reply tells whether a
+/// shard that is down has missed an earlier deletion.
+fn report_deletion(
+    kind: &str,
+    name: &str,
+    was_listed: bool,
+    deleted: std::result::Result<(), firn_client::Error>,
+) -> Result<()> {
+    match deleted {
+        Ok(()) if was_listed => {
+            note(format_args!("deleted {kind} {name}"));
+            Ok(())
+        }
+        Ok(()) => Err(missing(kind, name)),
+        Err(error) if !was_listed && error.code() == Some(Code::OutcomeUnknown) => {
+            let advice = format!(
+                "this server has no {kind} {name:?}, but a shard that has missed its deletion may still accept it"
+            );
+            Err(Failure::from(error).advise(advice))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Whether a change takes something away, and gives nothing.
 fn only_revokes(change: &UserBody) -> bool {
     let lists = [&change.grants, &change.roles, &change.channels];
@@ -293,12 +318,8 @@ pub(crate) fn run(args: UserArgs) -> Result<()> {
         }
         UserAction::Delete { name, access } => {
             let client = connect(&access)?;
-            if !has_user(&client, &name)? {
-                return Err(missing("user", &name));
-            }
-            client.delete_user(&name)?;
-            note(format_args!("deleted user {name}"));
-            Ok(())
+            let was_listed = has_user(&client, &name)?;
+            report_deletion("user", &name, was_listed, client.delete_user(&name))
         }
         UserAction::Hash { file } => {
             let hash = firn_server::credentials::hash(&password(&file)?);
@@ -361,12 +382,8 @@ pub(crate) fn roles(args: RoleArgs) -> Result<()> {
         }
         RoleAction::Delete { name, access } => {
             let client = connect(&access)?;
-            if !client.roles()?.contains_key(&name) {
-                return Err(missing("role", &name));
-            }
-            client.delete_role(&name)?;
-            note(format_args!("deleted role {name}"));
-            Ok(())
+            let was_listed = client.roles()?.contains_key(&name);
+            report_deletion("role", &name, was_listed, client.delete_role(&name))
         }
     }
 }

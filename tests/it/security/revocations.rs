@@ -1,6 +1,6 @@
 //! A command that takes access away does so, or says that it has not.
 
-use firn_testkit::process::{ProcessOutput, Server, TestDir};
+use firn_testkit::process::{Node, ProcessOutput, Server, TestDir};
 
 /// A server with a key, and with the user `app`, who has a token but no permission.
 struct Setup {
@@ -96,5 +96,34 @@ fn a_grant_takes_a_key_as_it_is_printed() {
             .as_admin(&format!("{grant} --key-encoding {encoding}"))
             .ok();
         assert_eq!(setup.as_app(get).ok(), b"value");
+    }
+}
+
+#[test]
+fn a_repeated_deletion_names_the_shard_that_lacks_it() {
+    let test_dir = TestDir::new();
+    let mut nodes = ["first", "second"].map(|name| Node::new(&test_dir, name));
+    for node in &mut nodes {
+        node.flags(&["--init-cluster", "--cluster-request-timeout", "3s"]);
+        node.start();
+    }
+    nodes.iter().for_each(Node::wait_until_ready);
+    let server = nodes[0].http.clone();
+    let run = |line: &str| {
+        let line = format!("{line} --server {server}");
+        test_dir.run(&Vec::from_iter(line.split(' ')))
+    };
+    run("shards enable --yes").ok();
+    run(&format!("shards add http://{}", nodes[1].http)).ok();
+    std::fs::write(test_dir.path("password"), "secret").unwrap();
+    run("user set root --grant admin --new-password-file password").ok();
+    let as_root = |line: &str| run(&format!("{line} --user root --password-file password"));
+    as_root("user set app --grant read").ok();
+
+    nodes[1].kill();
+    for _ in 0..2 {
+        let output = as_root("user delete app");
+        assert!(output.code != 0 && output.code != 1, "{output:?}");
+        assert!(output.stderr.contains("shard 1"), "{output:?}");
     }
 }

@@ -306,11 +306,13 @@ impl Service {
         let service = self.clone();
         let apply = tasks::spawn(async move {
             let existed = if service.store().is_sharded() {
-                service
-                    .shards()
-                    .catalog
-                    .change_users_in_catalog(prepare)
-                    .await?
+                let catalog = &service.shards().catalog;
+                match catalog.change_users_in_catalog(prepare).await {
+                    Err(error) if error.code == Code::NotFound => {
+                        return Err(catalog.confirm_missing(error).await);
+                    }
+                    changed => changed?,
+                }
             } else {
                 service.change_users_here(prepare).await?
             };

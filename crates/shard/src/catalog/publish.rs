@@ -83,6 +83,21 @@ impl Catalog {
         })
     }
 
+    /// Returns the error for a revocation of something that the catalog lacks: `missing` if all shards lack it too, and
+    /// otherwise `outcome_unknown`.
+    pub fn confirm_missing(&self, missing: Error) -> BoxFuture<'_, Error> {
+        Box::pin(async move {
+            let Err(cause) = self.copy_everywhere().await else {
+                return missing;
+            };
+            let detail = format!(
+                "{} in the catalog, but {cause}. A shard that has missed its removal may still accept it",
+                missing.detail
+            );
+            Error::new(Code::OutcomeUnknown, detail)
+        })
+    }
+
     /// Like [`Catalog::publish`]. The error is a clause that names the missing shards.
     pub(crate) async fn copy_everywhere(&self) -> Result<(), String> {
         let current = self.current().await;

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_replica::NodeId;
-use firn_service::error::Result;
+use firn_service::access::User;
+use firn_service::error::{Error, Result};
 use firn_service::{Caller, Core, Service};
 use firn_sim::shards::store::{Store, StorePlan};
 use tokio::time::sleep;
@@ -74,6 +75,29 @@ fn a_shard_that_returns_serves_its_users_while_shard_0_is_down() {
         kill_shard(&mut store, 0);
         let ids = kill_shard(&mut store, 1);
         restart_and_check(&mut store, ids[0]).await.unwrap();
+    });
+}
+
+#[test]
+fn a_missing_token_is_reported_only_if_no_shard_accepts_it() {
+    simulate(async {
+        let (mut store, admin) = two_shards([1, 1]).await;
+        let revoke = |user: Option<User>| {
+            let mut user = user.unwrap();
+            match user.tokens.remove("label") {
+                Some(_) => Ok(Some(user)),
+                None => Err(Error::new(Code::NotFound, "there is no token")),
+            }
+        };
+        let ids = kill_shard(&mut store, 1);
+        for _ in 0..2 {
+            let revoked = admin.change_user("leaver", revoke).await;
+            assert_eq!(revoked.unwrap_err().code, Code::OutcomeUnknown);
+        }
+        store.cluster(1).start(ids[0]).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+        let revoked = admin.change_user("leaver", revoke).await;
+        assert_eq!(revoked.unwrap_err().code, Code::NotFound);
     });
 }
 
