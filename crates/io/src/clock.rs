@@ -25,9 +25,10 @@ pub trait Clock: Send + Sync + Debug {
     fn unix_micros(&self) -> u64 {
         self.unix_ms().saturating_mul(1_000)
     }
-    /// How many milliseconds the last reading was ahead of the wall clock. Zero, unless this clock refuses to go back.
-    fn lead_ms(&self) -> u64 {
-        0
+    /// How far the last reading was ahead of the wall clock. Zero, unless this clock refuses to go back. The caller
+    /// must [say what that reading was](crate::lead::Lead::at) before it converts a time.
+    fn lead(&self) -> crate::lead::Lead {
+        crate::lead::Lead::default()
     }
     /// Time since an arbitrary fixed point. Never decreases.
     fn monotonic(&self) -> Duration;

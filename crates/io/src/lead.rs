@@ -7,11 +7,18 @@
 //! by the lead that will be left at that time. For example, at 12:00 the store's time is 14:00. A key shall expire at
 //! 12:32. By then the store will have lost a minute, so the key is stored with 14:31, and reported with 12:32.
 //!
-//! A store that is behind the wall clock converts nothing, because the wall clock may be the one that is wrong. So a
-//! conversion can make a key live longer, but never shorter.
+//! A store that is behind the wall clock converts nothing, because the wall clock may be the one that is wrong.
+//!
+//! A clock that has just gone back may be wrong too, as on a machine that boots in 1970. So for the first
+//! [`JUMP_CONFIRMATION`], a time that is far nearer to the store's time than to the wall clock is not converted. Any
+//! other is, because a key should rather live too long than be lost.
+
+use std::time::Duration;
 
 use crate::clock::Clock;
 
+/// How long a jump of the wall clock must persist before it is trusted.
+pub const JUMP_CONFIRMATION: Duration = Duration::from_secs(60);
 /// A store's time differs from elapsed time by at most one part in this many.
 pub const SLEW_DIVISOR: u64 = 32;
 /// Clocks that differ by at most this many milliseconds count as equal, so that times usually pass unchanged.
@@ -23,6 +30,8 @@ pub struct Lead {
     /// The store's time at that instant, in Unix milliseconds.
     now_ms: u64,
     ms: u64,
+    /// Whether the wall clock has gone back within the last [`JUMP_CONFIRMATION`].
+    is_new: bool,
 }
 
 impl Lead {
@@ -30,14 +39,33 @@ impl Lead {
     #[inline]
     pub fn new(now_ms: u64, ahead_ms: u64) -> Self {
         let ms = if ahead_ms > TOLERANCE_MS { ahead_ms } else { 0 };
-        Self { now_ms, ms }
+        Self {
+            now_ms,
+            ms,
+            is_new: false,
+        }
+    }
+
+    /// The same lead, if the wall clock has last gone back `age` ago.
+    #[inline]
+    #[must_use]
+    pub fn aged(self, age: Duration) -> Self {
+        let is_new = self.ms > 0 && age < JUMP_CONFIRMATION;
+        Self { is_new, ..self }
+    }
+
+    /// The same lead, at the store's time `now_ms`.
+    #[inline]
+    #[must_use]
+    pub fn at(self, now_ms: u64) -> Self {
+        Self { now_ms, ..self }
     }
 
     /// The lead of a store that goes by `clock`.
     #[inline]
     pub fn of(clock: &dyn Clock) -> Self {
         let now_ms = clock.unix_ms();
-        Self::new(now_ms, clock.lead_ms())
+        clock.lead().at(now_ms)
     }
 
     /// The lead in milliseconds. Zero if it is within [`TOLERANCE_MS`].
@@ -49,6 +77,10 @@ impl Lead {
     /// The store's time when the wall clock shows `wall_ms`.
     #[inline]
     pub fn to_store(self, wall_ms: u64) -> u64 {
+        let near_store = self.now_ms..self.now_ms.saturating_add(self.ms / SLEW_DIVISOR);
+        if self.is_new && near_store.contains(&wall_ms) {
+            return wall_ms;
+        }
         let unslewed_ms = wall_ms.saturating_add(self.ms);
         let slewed_ms = unslewed_ms.saturating_sub(self.now_ms) / SLEW_DIVISOR;
         wall_ms.saturating_add(self.ms.saturating_sub(slewed_ms))
@@ -115,6 +147,17 @@ mod tests {
                 let reported_ms = lead_after(minutes).to_wall(stored_ms);
                 assert!(reported_ms.abs_diff(wall_ms) <= 1, "{wall_ms} {minutes}");
             }
+        }
+    }
+
+    #[test]
+    fn a_new_lead_leaves_a_time_that_goes_by_the_earlier_clock() {
+        let soon_ms = NOON_MS + 2 * HOUR_MS + MINUTE_MS;
+        let new = lead_after(0).aged(Duration::ZERO);
+        assert_eq!(new.to_store(soon_ms), soon_ms);
+        assert!(new.aged(JUMP_CONFIRMATION).to_store(soon_ms) > soon_ms + HOUR_MS);
+        for wall_ms in [NOON_MS + MINUTE_MS, NOON_MS + 3 * HOUR_MS] {
+            assert_eq!(new.to_store(wall_ms), lead_after(0).to_store(wall_ms));
         }
     }
 

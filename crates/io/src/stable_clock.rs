@@ -7,9 +7,10 @@
 //! * A jump back would revive expired keys. So the clock keeps a [lead](crate::lead) instead, and runs slower until the
 //!   wall clock has caught up.
 //!
-//! The wall clock may also be set back while the server is stopped. So the server saves its time in the
-//! [number file](crate::fs::number_file) `FIRN-TIME`, and never starts before that time. The file is overwritten within
-//! one sector and is not synced: a power cut leaves an earlier time, or a file that is ignored.
+//! The wall clock may also be set back while the server is stopped. So the server saves its time in the file
+//! `FIRN-TIME`, and never starts before that time. The file has two [numbers](crate::fs::number_file): the time and
+//! the lead. It is overwritten within one sector and is not synced: a power cut leaves an earlier time, or a file that
+//! is ignored.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -19,11 +20,11 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 use crate::error::Result;
+use crate::fs::owner::read_prefix;
 use crate::fs::{Fs, OpenMode, number_file};
+pub use crate::lead::JUMP_CONFIRMATION;
 use crate::lead::{Lead, SLEW_DIVISOR, TOLERANCE_MS};
 
-/// How long a jump forward must persist before it is accepted.
-pub const JUMP_CONFIRMATION: Duration = Duration::from_secs(60);
 /// The largest adjustment forward that is accepted immediately.
 pub const MAX_ADJUSTMENT: Duration = Duration::from_millis(TOLERANCE_MS);
 
@@ -46,6 +47,8 @@ pub struct StableClock {
     floor_ms: AtomicI64,
     /// The lead at the last reading.
     lead_ms: AtomicU64,
+    /// When the lead last grew, in milliseconds of [`Clock::since_boot`].
+    set_back_ms: AtomicI64,
 }
 
 fn ms(duration: Duration) -> i64 {
@@ -64,16 +67,24 @@ fn slowed(elapsed_ms: i64) -> i64 {
 impl StableClock {
     /// Wraps `inner` and trusts its current time.
     pub fn new(inner: Arc<dyn Clock>) -> Self {
-        Self::not_before(inner, 0)
+        Self::not_before(inner, 0, 0)
     }
 
     /// Like [`StableClock::new`], but starts no earlier than the time that was [saved](save) in the directory `dir`.
     pub fn resume(inner: Arc<dyn Clock>, fs: &dyn Fs, dir: &Path) -> Self {
-        let saved_ms = number_file::read(fs, &dir.join(FILE), MAGIC);
-        Self::not_before(inner, saved_ms.unwrap_or(0))
+        let (time_ms, lead_ms) = read(fs, dir).unwrap_or_default();
+        let stopped_at_ms = time_ms.saturating_sub(lead_ms);
+        let stopped_ms = inner.unix_ms().saturating_sub(stopped_at_ms);
+        // If the wall clock has made up most of the lead, it may have been wrong before, and no time may have passed.
+        let passed_ms = if stopped_ms < lead_ms / 2 {
+            slowed(signed(stopped_ms)).unsigned_abs()
+        } else {
+            0
+        };
+        Self::not_before(inner, time_ms.saturating_add(passed_ms), lead_ms)
     }
 
-    fn not_before(inner: Arc<dyn Clock>, min_ms: u64) -> Self {
+    fn not_before(inner: Arc<dyn Clock>, min_ms: u64, lead_ms: u64) -> Self {
         let wall = signed(inner.unix_ms());
         let at = ms(inner.since_boot());
         Self {
@@ -81,7 +92,8 @@ impl StableClock {
             ahead_ms: AtomicI64::new(wall - at),
             jumped_ms: AtomicI64::new(NONE),
             floor_ms: AtomicI64::new(wall.max(signed(min_ms)) - slowed(at)),
-            lead_ms: AtomicU64::new(0),
+            lead_ms: AtomicU64::new(lead_ms),
+            set_back_ms: AtomicI64::new(at - ms(JUMP_CONFIRMATION)),
         }
     }
 
@@ -97,7 +109,11 @@ impl StableClock {
         }
         let time_ms = accepted.max(min_time).unsigned_abs();
         let lead_ms = Lead::new(time_ms, time_ms.saturating_sub(wall_ms)).ms();
-        if lead_ms != self.lead_ms.load(Ordering::Relaxed) {
+        let last_lead_ms = self.lead_ms.load(Ordering::Relaxed);
+        if lead_ms != last_lead_ms {
+            if lead_ms > last_lead_ms.saturating_add(TOLERANCE_MS) {
+                self.set_back_ms.store(at, Ordering::Relaxed);
+            }
             self.lead_ms.store(lead_ms, Ordering::Relaxed);
         }
         time_ms
@@ -127,11 +143,18 @@ impl StableClock {
     }
 }
 
-/// Saves a server's time in its directory `dir`, for [`StableClock::resume`].
+/// The saved time and lead.
+fn read(fs: &dyn Fs, dir: &Path) -> Option<(u64, u64)> {
+    let bytes = read_prefix(fs, &dir.join(FILE), 2 * number_file::BYTES).ok()?;
+    let (time, lead) = bytes.split_at_checked(number_file::BYTES)?;
+    number_file::decode(time, MAGIC).zip(number_file::decode(lead, MAGIC))
+}
+
+/// Saves a server's time and its lead in its directory `dir`, for [`StableClock::resume`].
 ///
 /// # Errors
 /// The file cannot be written.
-pub fn save(fs: &dyn Fs, dir: &Path, time_ms: u64) -> Result<()> {
+pub fn save(fs: &dyn Fs, dir: &Path, time_ms: u64, lead_ms: u64) -> Result<()> {
     let path = dir.join(FILE);
     let file = match fs.open(&path, OpenMode::ReadWrite) {
         Err(error) if error.source.kind() == ErrorKind::NotFound => {
@@ -139,7 +162,8 @@ pub fn save(fs: &dyn Fs, dir: &Path, time_ms: u64) -> Result<()> {
         }
         opened => opened?,
     };
-    file.write_at(&number_file::encode(MAGIC, time_ms), 0)
+    let numbers = [time_ms, lead_ms].map(|number| number_file::encode(MAGIC, number));
+    file.write_at(&numbers.concat(), 0)
 }
 
 impl Clock for StableClock {
@@ -153,8 +177,13 @@ impl Clock for StableClock {
         whole.saturating_add(micros % 1_000)
     }
 
-    fn lead_ms(&self) -> u64 {
-        self.lead_ms.load(Ordering::Relaxed)
+    fn lead(&self) -> Lead {
+        let lead = Lead::new(0, self.lead_ms.load(Ordering::Relaxed));
+        if lead.ms() == 0 {
+            return lead;
+        }
+        let age_ms = ms(self.inner.since_boot()) - self.set_back_ms.load(Ordering::Relaxed);
+        lead.aged(Duration::from_millis(age_ms.unsigned_abs()))
     }
 
     fn monotonic(&self) -> Duration {
@@ -188,7 +217,7 @@ mod tests {
     /// Lets `ms` pass, and returns the time and the lead.
     fn pass(wall: &ManualClock, clock: &StableClock, ms: u64) -> (u64, u64) {
         wall.advance(Duration::from_millis(ms));
-        (clock.unix_ms(), clock.lead_ms())
+        (clock.unix_ms(), clock.lead().ms())
     }
 
     #[test]
@@ -222,6 +251,16 @@ mod tests {
     }
 
     #[test]
+    fn a_jump_back_is_trusted_once_it_persists() {
+        let (wall, clock) = new();
+        wall.set_unix_ms(BEGIN - 24 * HOUR);
+        let soon_ms = BEGIN + 100_000;
+        assert_eq!(Lead::of(&clock).to_store(soon_ms), soon_ms);
+        wall.advance(JUMP_CONFIRMATION);
+        assert!(Lead::of(&clock).to_store(soon_ms) > soon_ms + HOUR);
+    }
+
+    #[test]
     fn a_small_jump_back_stops_nothing_and_leaves_no_lead() {
         let (wall, clock) = new();
         wall.set_unix_ms(BEGIN - 100);
@@ -245,14 +284,19 @@ mod tests {
         disk.create_dir_durable(dir).unwrap();
         let resume = || {
             let clock = StableClock::resume(Arc::new(ManualClock::new(BEGIN)), &disk, dir);
-            (clock.unix_ms(), clock.lead_ms())
+            (clock.unix_ms(), clock.lead().ms())
         };
         assert_eq!(resume(), (BEGIN, 0));
-        save(&disk, dir, BEGIN - HOUR).unwrap();
+        save(&disk, dir, BEGIN - HOUR, 0).unwrap();
         assert_eq!(resume(), (BEGIN, 0));
-        save(&disk, dir, BEGIN + HOUR).unwrap();
+        save(&disk, dir, BEGIN + HOUR, HOUR + 32_000).unwrap();
+        let passed = (BEGIN + HOUR + 31_000, HOUR + 31_000);
+        assert_eq!(resume(), passed, "the time for which it was stopped");
+        save(&disk, dir, BEGIN - 1_000, HOUR).unwrap();
+        assert_eq!(resume(), (BEGIN, 0), "the clock was wrong before");
+        save(&disk, dir, BEGIN + HOUR, 0).unwrap();
         assert_eq!(resume(), (BEGIN + HOUR, HOUR));
-        let bytes = crate::fs::owner::read_prefix(&disk, &dir.join(FILE), 20).unwrap();
+        let bytes = read_prefix(&disk, &dir.join(FILE), 20).unwrap();
         assert_eq!(bytes, b"FIRNTIME\x01\0\0\0\x80\x56\x1c\xd0\x8b\x01\0\0");
         disk.flip_bit("/db/FIRN-TIME", 17, 1).unwrap();
         assert_eq!(resume(), (BEGIN, 0), "a corrupt file is ignored");

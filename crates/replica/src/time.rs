@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_io::clock::Clock;
-use firn_io::lead::{Lead, SLEW_DIVISOR};
+use firn_io::lead::{Lead, SLEW_DIVISOR, TOLERANCE_MS};
 use parking_lot::Mutex;
 
 /// A Unix timestamp or a duration, in microseconds.
@@ -67,9 +67,18 @@ struct State {
     last_received_ms: u64,
     /// The median wall clock minus [`Clock::since_boot`]. `None` until it is measured, or heard from a leader.
     median_wall: Option<Micros>,
+    /// When the median was first known or last went back, by [`Clock::since_boot`].
+    set_back_at: Micros,
 }
 
 impl State {
+    fn set_median_wall(&mut self, wall: Micros, at: Micros) {
+        let before = self.median_wall.replace(wall);
+        if before.is_none_or(|before| before.saturating_sub(wall) > from_ms(TOLERANCE_MS)) {
+            self.set_back_at = at;
+        }
+    }
+
     fn now(&self, at: Micros) -> Option<Micros> {
         let passed = at.saturating_sub(self.at).max(0);
         let max_step = passed / SLEW_DIVISOR.cast_signed();
@@ -122,11 +131,19 @@ impl ClusterTime {
         let at = self.at();
         let state = self.state.lock();
         let now = state.now(at).unwrap_or(0).max(from_ms(min_ms));
-        let wall = match state.median_wall {
-            Some(wall) => wall.saturating_add(at),
-            None => from_ms(self.wall_ms()),
+        let Some(wall) = state.median_wall else {
+            return lead_over(now, from_ms(self.wall_ms())).aged(Duration::ZERO);
         };
-        lead_over(now, wall)
+        let age = Duration::from_millis(to_ms(at.saturating_sub(state.set_back_at)));
+        lead_over(now, wall.saturating_add(at)).aged(age)
+    }
+
+    /// Whether cluster time is ahead of the median of these wall clocks.
+    pub(crate) fn is_ahead_of(&self, samples: &[ClockSample]) -> bool {
+        let at = self.at();
+        let now = self.state.lock().now(at).unwrap_or(0);
+        let wall = median(samples, now.saturating_sub(at));
+        wall.is_some_and(|wall| lead_over(now, wall.saturating_add(at)).ms() > 0)
     }
 
     /// Adopts the time that a leader sent, and with `wall_ms` the median wall clock at that time. Ignores older values,
@@ -135,7 +152,7 @@ impl ClusterTime {
         let at = self.at();
         let mut state = self.state.lock();
         if let Some(wall_ms) = wall_ms {
-            state.median_wall = Some(from_ms(wall_ms).saturating_sub(at));
+            state.set_median_wall(from_ms(wall_ms).saturating_sub(at), at);
         }
         if time_ms <= state.last_received_ms {
             return;
@@ -172,7 +189,9 @@ impl ClusterTime {
         if let Some(begin) = begin {
             let mut state = self.state.lock();
             state.set(begin, at);
-            state.median_wall = median(samples, Micros::MAX);
+            if let Some(wall) = median(samples, Micros::MAX) {
+                state.set_median_wall(wall, at);
+            }
         }
     }
 
@@ -195,7 +214,7 @@ impl ClusterTime {
         let Some(now) = state.now(at) else { return };
         let ahead = now.saturating_sub(at);
         if let Some(wall) = median(samples, ahead) {
-            state.median_wall = Some(wall);
+            state.set_median_wall(wall, at);
             let gap = wall.saturating_sub(ahead);
             if gap >= STEP_THRESHOLD && !may_expire {
                 state.set(now.saturating_add(gap), at);
@@ -344,6 +363,16 @@ mod tests {
         assert_eq!(time.lead(0).ms(), HOUR_MS);
         pass(&clock, 32_000);
         assert_eq!(time.lead(0).ms(), HOUR_MS - 1_000);
+    }
+
+    #[test]
+    fn one_clock_that_is_behind_confirms_no_lead() {
+        let hour = HOUR_MS as i64;
+        let (clock, time) = new();
+        time.sync_from_leader(BEGIN_MS, None);
+        assert!(!time.is_ahead_of(&walls(&time, &clock, &[0, -hour, 0])));
+        assert!(!time.is_ahead_of(&walls(&time, &clock, &[0, -hour])));
+        assert!(time.is_ahead_of(&walls(&time, &clock, &[0, -hour, -hour])));
     }
 
     #[test]

@@ -39,10 +39,12 @@ impl SaveSchedule {
 /// Saves the time of a single server in its data directory. Blocks.
 pub(crate) fn save(core: &Core, data_dir: &Path) -> firn_engine::Result<()> {
     let store = core.store();
+    let time_ms = store.time_ms();
     Ok(stable_clock::save(
         &*store.parts.fs,
         data_dir,
-        store.time_ms(),
+        time_ms,
+        store.lead_ms(),
     )?)
 }
 

@@ -1111,7 +1111,13 @@ fn commands_go_by_the_time_of_a_server_that_was_ahead() {
     run("put old 1 --ttl 1h").ok();
     let env = firn_io::Env::os(1);
     let now_ms = env.clock.unix_ms();
-    firn_io::stable_clock::save(&*env.fs, &test_dir.path("d"), now_ms + 2 * HOUR_MS).unwrap();
+    firn_io::stable_clock::save(
+        &*env.fs,
+        &test_dir.path("d"),
+        now_ms + 2 * HOUR_MS,
+        2 * HOUR_MS,
+    )
+    .unwrap();
     run("get old").fails(1);
     run("put new 1 --ttl 1h").ok();
     for line in ["get new --format json", "scan --format ndjson"] {

@@ -12,8 +12,8 @@ use crate::fs::Fs;
 use crate::fs::owner::read_prefix;
 
 const VERSION: u32 = 1;
-/// More than the file has, so that a longer one is noticed.
-const READ_BYTES: usize = 64;
+/// The size of the file.
+pub const BYTES: usize = 24;
 
 /// The contents of the file.
 pub fn encode(magic: &[u8; 8], number: u64) -> Vec<u8> {
@@ -27,7 +27,12 @@ pub fn encode(magic: &[u8; 8], number: u64) -> Vec<u8> {
 
 /// The number in the file. `None` if the file is missing, corrupt or from a newer build.
 pub fn read(fs: &dyn Fs, path: &Path, magic: &[u8; 8]) -> Option<u64> {
-    let bytes = read_prefix(fs, path, READ_BYTES).ok()?;
+    // Read more than the file has, so that a longer one is noticed.
+    decode(&read_prefix(fs, path, BYTES + 1).ok()?, magic)
+}
+
+/// The number in the contents of such a file.
+pub fn decode(bytes: &[u8], magic: &[u8; 8]) -> Option<u64> {
     let mut reader = Reader::new(bytes.strip_prefix(magic)?);
     let _version = reader.u32()?;
     let number = reader.u64()?;

@@ -42,8 +42,7 @@ impl Transaction {
     /// How far [`Transaction::time_ms`] is ahead of the wall clock. It converts the times that clients give and get.
     #[inline]
     pub fn lead(&self) -> Lead {
-        let now_ms = self.time_ms();
-        Lead::new(now_ms, self.kv.store.lead_ms())
+        self.kv.store.lead_at(self.time_ms())
     }
 
     /// Sets the transaction's time, in Unix milliseconds, for reading a snapshot that was taken earlier.

@@ -1,5 +1,6 @@
 //! Commands for the expiry of hash fields.
 
+use firn_io::lead::TOLERANCE_MS;
 use firn_kv::storage::field::{index_expiry, put, remove, stored, value_of};
 use firn_kv::storage::hash::{Fields, expiry_of};
 use firn_kv::storage::{Type, ttl_index};
@@ -245,7 +246,11 @@ pub(crate) fn hpttl(s: &mut Context, args: Args<'_>) -> CommandResult {
 
 pub(crate) fn hexpiretime(s: &mut Context, args: Args<'_>) -> CommandResult {
     let lead = s.lead();
-    write_expiry(s, args, |at, _| lead.to_wall(at).div_ceil(1_000))
+    // A converted time may be some milliseconds off, which must not round it up to the next second.
+    let error_ms = lead.ms().min(TOLERANCE_MS);
+    write_expiry(s, args, |at, _| {
+        lead.to_wall(at).saturating_sub(error_ms).div_ceil(1_000)
+    })
 }
 
 pub(crate) fn hpexpiretime(s: &mut Context, args: Args<'_>) -> CommandResult {

@@ -103,16 +103,33 @@ impl Inner {
 
     /// Adopts the leader's time and its lead, if it answers and knows them.
     async fn ask_for_time(&self, leader: &Peer) {
+        let Some((wall_ms, time_ms)) = self.clocks_of(leader).await else {
+            return;
+        };
+        if Lead::new(time_ms, time_ms.saturating_sub(wall_ms)).ms() == 0 {
+            return self.adopt_time(Some(time_ms), Some(wall_ms)).await;
+        }
+        // A leader of 0.1.5 reports its own wall clock, which may be the only wrong one. So ask the other voters too.
+        self.adopt_time(Some(time_ms), None).await;
+        let samples = self.sample_clocks(None, true).await;
+        let has_lead = samples.is_none_or(|samples| self.time.is_ahead_of(&samples));
+        if let Some((wall_ms, time_ms)) = self.clocks_of(leader).await {
+            let wall_ms = if has_lead { wall_ms } else { time_ms };
+            self.adopt_time(Some(time_ms), Some(wall_ms)).await;
+        }
+    }
+
+    /// The leader's wall clock and cluster time, if it answers and knows the time.
+    async fn clocks_of(&self, leader: &Peer) -> Option<(u64, u64)> {
         let request = Request::Time(None).encode().into();
         let time_limit = self.options.timing.election_max;
         let call = self
             .node_env
             .transport
             .call(leader, Class::Urgent, request, time_limit);
-        if let Ok(bytes) = call.await
-            && let Ok(Response::Time { wall_ms, time_ms }) = Response::decode(&bytes)
-        {
-            self.adopt_time(time_ms, Some(wall_ms)).await;
+        match Response::decode(&call.await.ok()?) {
+            Ok(Response::Time { wall_ms, time_ms }) => Some((wall_ms, time_ms?)),
+            _ => None,
         }
     }
 
@@ -147,13 +164,17 @@ impl Inner {
         let _ = timeout(self.options.timing.election_max, receiver).await;
     }
 
-    /// Samples the clocks of all voters, and sends them cluster time if this node knows it. Returns `None` without a
+    /// Samples the clocks of all voters, and sends them the cluster time `sent_ms`. Returns `None` without a
     /// quorum. Older builds count toward the quorum but give no sample. If `wait_for_more` is set, waits briefly for
     /// more responses after reaching a quorum.
-    async fn sample_clocks(&self, wait_for_more: bool) -> Option<Vec<ClockSample>> {
+    async fn sample_clocks(
+        &self,
+        sent_ms: Option<u64>,
+        wait_for_more: bool,
+    ) -> Option<Vec<ClockSample>> {
         let status = self.status();
         let voters: BTreeSet<NodeId> = status.membership.voters.iter().flatten().copied().collect();
-        let request: bytes::Bytes = Request::Time(self.time.now_ms()).encode().into();
+        let request: bytes::Bytes = Request::Time(sent_ms).encode().into();
         let time_limit = self.options.timing.election_max * 2;
         let (wall_ms, time_ms) = self.local_clocks();
         let mut samples = vec![self.time.sample(wall_ms, time_ms)];
@@ -229,7 +250,7 @@ impl Inner {
                 self.time.advance_to(self.machine.time_ms());
                 self.save_clock_offset().await;
             }
-            match self.sample_clocks(!has_time).await {
+            match self.sample_clocks(self.time.now_ms(), !has_time).await {
                 Some(_) if has_time => is_synced = true,
                 Some(samples) => self.time.initialize(&samples),
                 // Calls to unreachable nodes fail immediately, so back off.
@@ -404,7 +425,7 @@ async fn lead_time(inner: &Inner) {
             inner.propose_time_entry(Duration::ZERO);
         }
         if inner.time.now_ms().is_some()
-            && let Some(samples) = inner.sample_clocks(true).await
+            && let Some(samples) = inner.sample_clocks(inner.time.now_ms(), true).await
             && inner.is_leader()
         {
             // Entries of earlier terms, which may hold expiring values, may not be applied yet.

@@ -332,13 +332,19 @@ impl Store {
         }
     }
 
-    /// Like [`Store::lead`] in milliseconds, but quicker if the caller has just read the time.
+    /// Like [`Store::lead`], but quicker, for a caller that has just read the time `now_ms`.
+    #[inline]
+    pub fn lead_at(&self, now_ms: u64) -> Lead {
+        match &self.backend {
+            Backend::Local { db, .. } => db.clock().lead().at(now_ms),
+            Backend::Node(node) => node.lead().at(now_ms),
+        }
+    }
+
+    /// The lead in milliseconds, for a caller that has just read the time.
     #[inline]
     pub fn lead_ms(&self) -> u64 {
-        match &self.backend {
-            Backend::Local { db, .. } => db.clock().lead_ms(),
-            Backend::Node(node) => node.lead().ms(),
-        }
+        self.lead_at(0).ms()
     }
 
     /// Converts an expiry that a client has given to the store's time.
