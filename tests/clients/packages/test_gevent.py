@@ -9,6 +9,8 @@ import gc
 import math
 import os
 import ssl
+import subprocess
+import sys
 import threading
 import time
 import unittest
@@ -17,11 +19,56 @@ from unittest.mock import patch
 import gevent.event
 import gevent.pywsgi
 import gevent.socket
+import gevent.threadpool
 from firn_client import Client, FirnError
 from firn_client._fork import _sockets
 from mock_store import WAIT_SECONDS
 
 TTL_SECONDS = 600
+# Exit handlers run in reverse order, so `last_handler` sees what is left when Python ends its daemon threads.
+EXITING_PROGRAM = """
+import gevent.monkey
+gevent.monkey.patch_all(thread=False)
+import atexit, gc, os
+import gevent.hub
+
+def late():
+    pass
+
+@atexit.register
+def last_handler():
+    late()
+    objects = gc.get_objects()
+    hubs = [hub for hub in objects if type(hub) is gevent.hub.Hub and hub.loop and hub is not gevent.get_hub()]
+    print(len(hubs), "other hubs")
+
+from firn_client import Client, _workers
+_workers._LONGEST_IDLE_SECONDS = 600
+db = Client(os.environ["SERVER"])
+db.delete_range(all=True)
+
+def open_mirror():
+    mirror = db.mirror()
+    db.put("a", "")
+    while not mirror.get("a"):
+        mirror.changed()
+    return mirror
+"""
+ENDINGS = {
+    "a closed mirror": "open_mirror().close()\ndb.close()",
+    "an open mirror": "open_mirror()",
+    "a lock that is renewed": "db.lock('lock', ttl=600, renew=True)\nopen_mirror().close()",
+    "an idle worker": "with db.bulk_writer() as writer: writer.put('a', '')",
+    "a late exit handler that needs workers": """
+with db.bulk_writer() as writer:
+    writer.put("a", "")
+def late():
+    with db.bulk_writer(on_failure=lambda _: None) as writer:
+        writer.put("b", "")
+        writer.put("k" * 100_000, "")
+    assert db.get("b")
+""",
+}
 
 
 def until(condition):
@@ -175,6 +222,29 @@ class Waiting(unittest.TestCase):
             with db.bulk_writer() as writer:
                 writer.put("a", "")
             until(lambda: count_files() <= before)
+
+
+class Exiting(unittest.TestCase):
+    """A daemon thread that has greenlets can crash the exit of Python. That is rare, so these tests look for one."""
+
+    def test_no_hub_of_the_client_outlasts_the_exit_handlers(self):
+        for name, ending in ENDINGS.items():
+            with self.subTest(name):
+                command = [sys.executable, "-c", EXITING_PROGRAM + ending]
+                ended = subprocess.run(command, check=False, capture_output=True, text=True, timeout=WAIT_SECONDS)
+                self.assertEqual((ended.returncode, ended.stdout, ended.stderr), (0, "0 other hubs\n", ""))
+
+    def test_the_threads_of_the_client_start_no_threads_of_gevent(self):
+        def spawn(pool, *arguments):
+            users.add(threading.current_thread().name)
+            return original(pool, *arguments)
+
+        users = set()
+        original = gevent.threadpool.ThreadPool.spawn
+        self.enterContext(patch.object(gevent.threadpool.ThreadPool, "spawn", spawn))
+        with Client(os.environ["SERVER"]) as db, db.bulk_writer() as writer:
+            writer.put("a", "")
+        self.assertNotIn("firn-client", users)
 
 
 if __name__ == "__main__":

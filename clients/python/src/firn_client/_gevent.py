@@ -34,11 +34,6 @@ def has_hub_per_thread() -> bool:
     return is_patched is not None and is_patched("socket") and not is_patched("threading")
 
 
-def destroy_hub() -> None:
-    """For a thread that is about to end. gevent would keep the files of its hub open for ever."""
-    importlib.import_module("gevent").get_hub().destroy(destroy_loop=True)
-
-
 class _Guard:
     def __init__(self, close: Callable[[], None]) -> None:
         self._close = close

@@ -6,11 +6,12 @@ import ssl
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, TypeVar, cast
 
 from ._fork import hide_from_children, this_process
-from ._gevent import Hub, at_thread_end, destroy_hub, has_hub_per_thread
+from ._gevent import Hub, at_thread_end, has_hub_per_thread
+from ._hub_threads import refuse_thread_at_exit, run_with_hub
 from ._streams import AsyncStream, BlockingStream, HubStream
 from ._wakeups import BlockingWakeup
 
@@ -30,11 +31,12 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
 
 def _run_in_background(work: Coroutine[Any, Any, None]) -> None:
     process = this_process()
-    try:
+    if has_hub_per_thread():
+        # At exit, the work may never begin.
+        with closing(work):
+            run_with_hub(lambda: run_blocking(work))
+    else:
         run_blocking(work)
-    finally:
-        if has_hub_per_thread():
-            destroy_hub()
     # Under gevent, a thread survives a fork. `threading` has forgotten it by then, and would print a traceback when it
     # ends. So it sleeps until the child exits.
     while process != this_process():
@@ -239,6 +241,8 @@ class BlockingIo:
         time.sleep(seconds)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        if has_hub_per_thread():
+            refuse_thread_at_exit()
         threading.Thread(target=_run_in_background, args=[work], name="firn-client", daemon=True).start()
 
     def spawn_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> threading.Timer:

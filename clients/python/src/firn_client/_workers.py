@@ -7,6 +7,7 @@ have to wait for the slowest call, and its cancellation or `KeyboardInterrupt` w
 import math
 import time
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Protocol, cast
 
 from ._io import AsyncIo, BlockingIo, Io, LastingTask
@@ -93,7 +94,14 @@ class Threads:
     async def _next_job(self) -> Job | None:
         idle = _IdleThread()
         self._idle.append(idle)
-        if not await idle.wakeup.wait(time.monotonic() + _LONGEST_IDLE_SECONDS):
+        try:
+            is_woken = await idle.wakeup.wait(time.monotonic() + _LONGEST_IDLE_SECONDS)
+        except BaseException:
+            # Under gevent, the exit of Python ends this thread. A later exit handler must not give it a job.
+            with suppress(ValueError):
+                self._idle.remove(idle)
+            raise
+        if not is_woken:
             try:
                 self._idle.remove(idle)
             except ValueError:
