@@ -330,16 +330,28 @@ class RealStore(ForkCase):
         self.assertEqual([type(failure.error) for failure in failures], [OutcomeUnknown] * 2)
         self.assertEqual(len(script()), 2)
 
-    def test_a_store_that_is_down_and_a_closed_client_fail_each_write(self):
-        closed = Client(SERVER)
-        closed.close()
-        for db, code in [(self.enterContext(Client(DEAD, timeout=0.1)), "unreachable"), (closed, "client_closed")]:
-            failures = []
-            with db.bulk_writer(failures.append) as writer:
-                for _ in range(BATCH_OPS):
-                    writer.delete("a")
-            self.assertEqual(summary(failures), [(b"a", "delete", code)] * BATCH_OPS)
-            self.assertEqual(len({id(failure.error) for failure in failures}), 1)
+    def test_a_store_that_is_down_fails_each_write(self):
+        failures = []
+        with Client(DEAD, timeout=0.1) as db, db.bulk_writer(failures.append) as writer:
+            for _ in range(BATCH_OPS):
+                writer.delete("a")
+        self.assertEqual(summary(failures), [(b"a", "delete", "unreachable")] * BATCH_OPS)
+        self.assertEqual(len({id(failure.error) for failure in failures}), 1)
+
+    def test_the_writers_of_a_closed_client_refuse_writes(self):
+        with Client(SERVER) as db:
+            used = db.bulk_writer()
+            used.put("d", "")
+            unused = db.namespace("other").bulk_writer()
+            of_another_client = self.db.bulk_writer()
+        for writer in [used, unused, db.bulk_writer()]:
+            self.assertRaisesRegex(ValueError, "closed", writer.put, "x", "")
+            self.assertRaisesRegex(ValueError, "closed", writer.put, "x", LARGE)
+            self.assertRaisesRegex(ValueError, "closed", writer.delete, "a")
+            writer.close()
+        with of_another_client:
+            of_another_client.put("e", "")
+        self.assertEqual(keys(self.db.range()), "abcde")
 
     def test_threads_share_a_writer(self):
         with batches_of(10), self.db.bulk_writer() as writer, ThreadPoolExecutor(8) as threads:
@@ -545,6 +557,21 @@ class Pipelining(MockCase):
         first.refuse("shutting_down")
         await producer
         self.assertEqual([failure.error.code for failure in self.failures], ["shutting_down", *["unreachable"] * 2])
+
+    async def test_writes_are_refused_while_the_client_closes(self):
+        db = await self.connect()
+        used = db.bulk_writer()
+        unused = db.bulk_writer()
+        await used.put("a", "")
+        await used.put("b", "")
+        (closing,) = self.start(db.close())
+        batch = await self.store.next()
+        for writer in [used, unused, db.bulk_writer()]:
+            with self.assertRaisesRegex(ValueError, "closed"):
+                await writer.put("c", "")
+        batch.succeed()
+        await closing
+        await used.close()
 
     async def test_a_cancelled_flush_loses_nothing(self):
         writer = self.db.bulk_writer()

@@ -36,7 +36,7 @@ from ._errors import BulkFailure, BulkWriteFailed, FirnError, forked_error
 from ._fork import Process, count_forks, this_process
 from ._gevent import prepare_for_exit
 from ._io import BlockingIo, run_blocking
-from ._session import Session
+from ._session import Session, Sessions
 from ._transport import Transport
 from ._values import Duration, Key, Value, frozen_key, frozen_value, key_bytes, value_bytes
 
@@ -85,6 +85,9 @@ class AsyncBulkWriter:
         self._failures: deque[BulkFailure] = deque()
         self._is_closed = False
         _writers[id(self)] = self
+        # In this order, either the client's `close` sees the writer, or the writer sees the flag.
+        if transport.sessions.is_closing:
+            self._is_closed = True
         prepare_for_exit()
         if _is_child_of_multiprocessing():
             _finish_writers_with_child(self._process)
@@ -127,7 +130,9 @@ class AsyncBulkWriter:
     async def close(self) -> None:
         """Flushes, and refuses further writes."""
         self._require_own_process()
-        await self._drain_for_good()
+        with self._mutex:
+            self._is_closed = True
+        await self._drain()
         await self._report()
 
     def _put_at_once(self, key: Key, value: Value, ttl: Duration | None) -> bool:
@@ -251,11 +256,6 @@ class AsyncBulkWriter:
             for part in self._sealed.copy():
                 await part.ended.wait(math.inf)
 
-    async def _drain_for_good(self) -> None:
-        with self._mutex:
-            self._is_closed = True
-        await self._drain()
-
     def _require_other_senders(self) -> None:
         """A signal handler cannot wait for a part that its own thread is sending."""
         thread = threading.get_ident()
@@ -263,9 +263,7 @@ class AsyncBulkWriter:
             raise _reentered_error()
 
     async def _finish_with_client(self) -> None:
-        if self._has_mutex():
-            await self._drain_for_good()
-        elif not self._is_interrupted():
+        if self._has_mutex() or not self._is_interrupted():
             await self._drain()
 
     def _uses(self, session: Session) -> bool:
@@ -399,9 +397,15 @@ def _live_writers() -> list[AsyncBulkWriter]:
     return [writer for reference in _writers.valuerefs() if (writer := reference())]
 
 
-async def drain_writers(session: Session) -> None:
-    """Lets the writers that use a session send what they have taken. They keep their failures."""
-    for writer in _live_writers():
+async def close_writers(sessions: Sessions) -> None:
+    """Closes a client's writers. Those of the current session send what they have taken. They keep their failures."""
+    session = sessions.current()
+    sessions.is_closing = True
+    writers = [writer for writer in _live_writers() if writer._transport.sessions is sessions]
+    # An interrupted put may keep the mutex. This needs none, because a put checks the flag after adding its write.
+    for writer in writers:
+        writer._is_closed = True
+    for writer in writers:
         if writer._uses(session):
             await writer._finish_with_client()
 

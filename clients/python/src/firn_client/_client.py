@@ -7,7 +7,7 @@ from typing import Self, TypeVar, Unpack, cast
 from . import _keys
 from ._batch import Batch, BatchResults, Condition
 from ._bounds import Bounds, query_of, resolve
-from ._bulk import AsyncBulkWriter, OnFailure, drain_writers
+from ._bulk import AsyncBulkWriter, OnFailure, close_writers
 from ._http import Request
 from ._io import AsyncIo, Io
 from ._lock import AsyncLock, checked_ttl, take_lock
@@ -51,7 +51,7 @@ class AsyncClient:
         if sessions.is_closed:
             return
         try:
-            await drain_writers(sessions.current())
+            await close_writers(sessions)
         finally:
             await sessions.close()
 

@@ -42,6 +42,8 @@ class Sessions:
         route: Route,
         headers: dict[str, str],
     ) -> None:
+        # From the start of the client's `close` on, while bulk writers still need the connections.
+        self.is_closing = False
         self.is_closed = False
         self._io = io
         self._addresses = addresses
