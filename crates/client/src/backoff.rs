@@ -70,7 +70,8 @@ pub(crate) fn pause_after_refusal(
     backoff(failing_for, random).max(with_jitter(least, random))
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod copies;
 
 #[cfg(test)]

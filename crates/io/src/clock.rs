@@ -17,6 +17,8 @@ use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use crate::lead::Lead;
+
 /// A source of time.
 pub trait Clock: Send + Sync + Debug {
     /// Wall-clock time in milliseconds since the Unix epoch. May jump in either direction.
@@ -26,9 +28,9 @@ pub trait Clock: Send + Sync + Debug {
         self.unix_ms().saturating_mul(1_000)
     }
     /// How far the last reading was ahead of the wall clock. Zero, unless this clock refuses to go back. The caller
-    /// must [say what that reading was](crate::lead::Lead::at) before it converts a time.
-    fn lead(&self) -> crate::lead::Lead {
-        crate::lead::Lead::default()
+    /// must [say what that reading was](Lead::at) before it converts a time.
+    fn lead(&self) -> Lead {
+        Lead::default()
     }
     /// Time since an arbitrary fixed point. Never decreases.
     fn monotonic(&self) -> Duration;
@@ -38,6 +40,15 @@ pub trait Clock: Send + Sync + Debug {
     }
     /// Blocks for `duration`. A manual clock advances itself instead.
     fn sleep(&self, duration: Duration);
+}
+
+impl Lead {
+    /// The lead of a store that goes by `clock`.
+    #[inline]
+    pub fn of(clock: &dyn Clock) -> Self {
+        let now_ms = clock.unix_ms();
+        clock.lead().at(now_ms)
+    }
 }
 
 /// The operating system's clocks.

@@ -15,8 +15,6 @@
 
 use std::time::Duration;
 
-use crate::clock::Clock;
-
 /// How long a jump of the wall clock must persist before it is trusted.
 pub const JUMP_CONFIRMATION: Duration = Duration::from_secs(60);
 /// A store's time differs from elapsed time by at most one part in this many.
@@ -59,13 +57,6 @@ impl Lead {
     #[must_use]
     pub fn at(self, now_ms: u64) -> Self {
         Self { now_ms, ..self }
-    }
-
-    /// The lead of a store that goes by `clock`.
-    #[inline]
-    pub fn of(clock: &dyn Clock) -> Self {
-        let now_ms = clock.unix_ms();
-        clock.lead().at(now_ms)
     }
 
     /// The lead in milliseconds. Zero if it is within [`TOLERANCE_MS`].

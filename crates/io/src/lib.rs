@@ -6,7 +6,7 @@
 //! `Instant::now`, `thread::spawn` and similar calls everywhere else.
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`,
-//! `codec`, `checksum`, `clock`, `lead`, `rng`, `pages`, `priority`, `nowait`, `work`, `read_gate`, `exec`,
+//! `codec`, `checksum`, `lead`, `clock`, `rng`, `pages`, `priority`, `nowait`, `work`, `read_gate`, `exec`,
 //! `system`, `fs`, `stable_clock`, `env`, `wal`, `hangup`.
 #![deny(missing_docs)]
 
