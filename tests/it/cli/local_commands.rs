@@ -1121,7 +1121,9 @@ fn commands_go_by_the_time_of_a_server_that_was_ahead() {
     run("get old").fails(1);
     run("put new 1 --ttl 1h").ok();
     for line in ["get new --format json", "scan --format ndjson"] {
-        let entry: serde_json::Value = serde_json::from_slice(&run(line).ok()).unwrap();
+        let output = String::from_utf8(run(line).ok()).unwrap();
+        let first_line = output.lines().next().unwrap();
+        let entry: serde_json::Value = serde_json::from_str(first_line).unwrap();
         let deadline_ms = entry["expires_at_ms"].as_u64().unwrap();
         assert!(
             deadline_ms.abs_diff(now_ms + HOUR_MS) < HOUR_MS / 2,
