@@ -174,6 +174,8 @@ async fn collections_take_writes_while_they_move_and_little_is_copied_while_they
     let piece_bytes = piece_bytes.load(Ordering::Relaxed);
     assert!(piece_bytes < 20 << 10, "{piece_bytes}");
     collect_garbage(&store, 0).await;
+    // A collection whose copy began again has left its first copy at the target.
+    collect_garbage(&store, 1).await;
     assert_eq!(subkeys(&store, 1).await, subkeys(&store, 0).await);
 }
 
