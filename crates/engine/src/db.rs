@@ -34,6 +34,7 @@ use crate::base::target::Target;
 use crate::commit::{Caller, Ticket, WriteOptions};
 use crate::compaction::scheduler;
 use crate::core::Core;
+use crate::core::space::Footprint;
 use crate::integrity::recovery;
 use crate::read::part::{EntryPart, SelectPart};
 use crate::read::value::{Entry, Value};
@@ -477,6 +478,7 @@ impl Db {
             core.uncount_memtables(tree.set_dropped());
             core.overview.forget(&tree);
             core.forget_collection_debt(&tree);
+            core.space.record(tree.id, Footprint::default());
             let mut trees = (**core.trees.load()).clone();
             trees.remove(tree.id);
             core.trees.store(Arc::new(trees));
@@ -495,7 +497,7 @@ impl Db {
                 dropped?;
                 core.leaving.lock().retain(|other| other.id != tree.id);
                 core.overview.forget_needs(&tree, &tree.needs_log_from());
-                core.resize_ballast();
+                scheduler::room::request(core, &mut core.work.lock());
             }
         }
         scheduler::schedule(core);

@@ -71,8 +71,9 @@
 //!
 //! **Memory.** A budget of [512 MiB](Options::memory_bytes) by default, which is used as the data grows.
 //!
-//! **Disk reserve.** A database allocates a file `BALLAST`, which grows with the data from 4 MiB to
-//! [64 MiB](Options::ballast_bytes). On a full disk it is released, so that deletes and compactions still work.
+//! **Disk reserve.** Puts [leave a part of the disk](Db::writable_bytes) for deletes and compactions. To keep other
+//! programs out of it, a database allocates a file `BALLAST`, which grows with the data from 4 MiB to
+//! [64 MiB](Options::ballast_bytes).
 //! The process also keeps eight file descriptors in reserve.
 //!
 //! **Signal handler.** The first memory mapping installs a handler of `SIGBUS` for the whole process, which stays. It

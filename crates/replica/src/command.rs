@@ -87,6 +87,8 @@ pub struct Write {
     ttls: Vec<Ttl>,
     /// The ID that links the write to a receipt, if any. It is encoded before `bytes` in a message and in the log.
     label: Option<Label>,
+    /// Whether its sender knows that a full disk may accept it, which its operations need not show. This is not logged.
+    pub(crate) is_removal: bool,
 }
 
 /// Sets the expiry fields of an encoded write to `time_ms` plus their TTLs.
@@ -146,6 +148,7 @@ impl Write {
             bytes: out.into(),
             ttls: ttl_list,
             label: None,
+            is_removal: batch.fits_full_disk(),
         }
     }
 
@@ -154,6 +157,7 @@ impl Write {
             bytes: bytes.into(),
             ttls: Vec::new(),
             label: None,
+            is_removal: false,
         }
     }
 
@@ -171,6 +175,11 @@ impl Write {
             label: Some(Label::Settle(id)),
             ..Self::batch(&mut WriteBatch::new())
         }
+    }
+
+    /// The same write, with or without its sender's word that it only removes data.
+    pub(crate) fn marked_as_removal(self, is_removal: bool) -> Self {
+        Self { is_removal, ..self }
     }
 
     pub(crate) fn is_settlement(&self) -> bool {
@@ -269,6 +278,7 @@ impl Write {
             bytes,
             ttls: ttl_list,
             label,
+            is_removal: false,
         })
     }
 
@@ -351,13 +361,18 @@ impl Write {
         Self {
             bytes: self.bytes.slice(skipped..),
             ttls: self.ttls.iter().map(shift).collect(),
-            label: self.label,
+            ..*self
         }
     }
 
     /// Whether the write is accepted on a full disk. Deletes are. So are writes that may revoke access: a small write
     /// to the namespace `users`, or a small part of a copy of the catalog.
     pub(crate) fn fits_full_disk(&self, db: &Db, users: Option<NamespaceId>) -> bool {
+        self.is_removal || self.visibly_fits_full_disk(db, users)
+    }
+
+    /// Like [`Write::fits_full_disk`], but goes only by the operations.
+    pub(crate) fn visibly_fits_full_disk(&self, db: &Db, users: Option<NamespaceId>) -> bool {
         if self.only_deletes(db) {
             return true;
         }

@@ -11,7 +11,7 @@ use crate::request_id::REPLY_NAMESPACE;
 use crate::shard::results;
 
 /// Each delete in a batch allows this many bytes of stored results.
-const RESULT_BYTES_PER_DELETE: usize = 4 << 10;
+pub const RESULT_BYTES_PER_DELETE: usize = 4 << 10;
 /// Maximum bytes of stored results in one batch, however many deletes it has.
 const MAX_RESULT_BYTES: usize = 128 << 10;
 

@@ -53,7 +53,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_io::Env;
@@ -133,7 +133,6 @@ struct Shared {
     dir: PathBuf,
     node: NodeId,
     log: Log,
-    segment_bytes: u64,
     /// The state machine's flushed position when the log was opened.
     flushed_at_open: Option<LogId>,
     /// Held while draining the write queue.
@@ -142,8 +141,6 @@ struct Shared {
     /// Reads entries that are not cached.
     lookup: Mutex<Lookup>,
     committed: Committed,
-    /// The value of the last call of [`LogStore::set_disk_full`].
-    is_disk_full: AtomicBool,
 }
 
 /// The last committed entry, readable without taking the log's lock.
@@ -220,9 +217,7 @@ impl LogStore {
                 env,
                 dir: dir.to_path_buf(),
                 node,
-                is_disk_full: AtomicBool::new(false),
                 log,
-                segment_bytes: options.segment_bytes,
                 flushed_at_open: applied,
                 writing: Mutex::default(),
             }),
@@ -293,19 +288,19 @@ impl LogStore {
     /// Whether `bytes` fit in the space that the log has already allocated, leaving a reserve for votes and marks. Does
     /// not block: returns `None` during a background write.
     pub fn fits(&self, bytes: u64) -> Option<bool> {
-        let reserve = (self.shared.segment_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES);
+        let reserve = (self.segment_bytes() / RESERVE_DIVISOR).min(RESERVE_BYTES);
         let is_writing = self.shared.inner.lock().write_queue.is_writing();
         (!is_writing).then(|| self.shared.log.fits(std::iter::once(bytes), reserve))
     }
 
-    /// Tells the log whether the disk is full. See [`Log::set_scarce`].
-    pub fn set_disk_full(&self, is_full: bool) -> firn_io::Result<()> {
-        // `set_scarce` blocks while a segment is being prepared, so skip it if the disk neither is nor was full.
-        let was_full = self.shared.is_disk_full.swap(is_full, Ordering::Relaxed);
-        if is_full || was_full {
-            self.shared.log.set_scarce(is_full)?;
-        }
-        Ok(())
+    /// The size of a full segment on this disk.
+    pub fn segment_bytes(&self) -> u64 {
+        self.shared.log.segment_bytes()
+    }
+
+    /// Tells the log whether space is scarce. See [`Log::set_scarce`].
+    pub fn set_scarce(&self, is_scarce: bool) -> firn_io::Result<()> {
+        self.shared.log.set_scarce(is_scarce)
     }
 
     /// How many times the log has found no space for a new segment.

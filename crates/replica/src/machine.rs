@@ -75,8 +75,6 @@ use crate::wire::Wire as _;
 const METADATA_VERSION: u8 = 1;
 const METADATA_WITH_RECEIPTS: u8 = 2;
 
-/// The free-space reserve is at most 1/`MAX_RESERVE_DIVISOR` of the disk size.
-const MAX_RESERVE_DIVISOR: u64 = 4;
 /// Interval between retries while the disk is full.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -865,6 +863,11 @@ impl StateMachine {
         self.shared.opened.lock().applier.is_short_of_room()
     }
 
+    /// See [`Applier::is_log_scarce`].
+    pub(crate) fn is_log_scarce(&self) -> bool {
+        self.shared.opened.lock().applier.is_log_scarce()
+    }
+
     /// Whether the disk is known to be full, see [`Applier::is_disk_full`].
     pub(crate) fn is_disk_full(&self) -> bool {
         self.shared.opened.lock().applier.is_disk_full()
@@ -881,44 +884,18 @@ impl StateMachine {
         self.shared.opened.lock().applier.is_overfull()
     }
 
-    /// Checks the free space. Marks the disk as full if the next log segment and the next flush may not fit, or if the
-    /// log ran out of space. Returns whether the disk is full, and the free bytes beyond that reserve. Blocks.
+    /// Measures the disk. Returns the size of the puts that still fit, or `None` if the disk is full. Blocks.
     pub(crate) fn poll_disk(
         &self,
-        log_segment: u64,
+        log_segment_bytes: u64,
         log_is_out_of_space: bool,
-    ) -> Result<(bool, u64)> {
-        let (applier, dir) = {
-            let opened = self.shared.opened.lock();
-            (Arc::clone(&opened.applier), opened.data_dir.state_dir())
-        };
-        let space = self.shared.env.fs.space(&dir)?;
-        if space.total == 0 {
-            // Some FUSE file systems report no size. A full disk then shows only when a write fails.
-            if log_is_out_of_space {
-                applier.note_disk_full("the Raft log is out of disk space");
-            }
-            return Ok((applier.is_disk_full(), u64::MAX));
+    ) -> Option<u64> {
+        let applier = Arc::clone(&self.shared.opened.lock().applier);
+        if log_is_out_of_space {
+            applier.note_disk_full("the Raft log is out of disk space");
         }
-        // Cap the reserve, or a small disk would always count as full.
-        let max_bytes = space.total / MAX_RESERVE_DIVISOR;
-        let needed = applier
-            .flush_bytes()
-            .saturating_add(log_segment)
-            .min(max_bytes);
-        applier.keep_free(log_segment.saturating_mul(2).min(max_bytes));
-        applier.set_full_below(needed);
-        if !applier.is_disk_full() && (space.available < needed || log_is_out_of_space) {
-            let detail = format!(
-                "{} bytes are free, less than the {needed} that the log and the next flush may need",
-                space.available
-            );
-            applier.note_disk_full(&detail);
-        }
-        Ok((
-            applier.is_disk_full(),
-            space.available.saturating_sub(needed),
-        ))
+        let writable_bytes = applier.measure_space(log_segment_bytes);
+        (!applier.is_disk_full()).then_some(writable_bytes)
     }
 
     /// Called once the node has started. From then on a full disk causes a retry instead of an error.

@@ -74,6 +74,8 @@ const KIND_COMPARISON: u8 = 20;
 const KIND_VOTER_COUNT: u8 = 25;
 /// The kind of a [`Request::Append`] that waives the lease.
 const KIND_APPEND_WITHOUT_LEASE: u8 = 26;
+/// Like a [`Request::Propose`] with TTLs, for writes that only remove data. Older builds refuse it as malformed.
+const KIND_PROPOSE_REMOVALS: u8 = 27;
 
 /// A node's report to the leader on the speed of its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -629,6 +631,11 @@ impl Request {
                 put_option(&mut out, reference.as_ref(), put_micros);
                 out
             }
+            Self::Propose(writes) if !writes.is_empty() && writes.iter().all(|w| w.is_removal) => {
+                let mut out = begin(KIND_PROPOSE_REMOVALS);
+                put_writes_with_ttls(&mut out, writes);
+                out
+            }
             Self::Propose(writes) if writes.iter().any(|w| !w.ttls().is_empty()) => {
                 let mut out = begin(13);
                 put_writes_with_ttls(&mut out, writes);
@@ -786,9 +793,12 @@ impl Request {
             KIND_ADDRESS_UPDATE => decode_all(WHAT, body, |r| {
                 Some(Self::AddressUpdate(r.varint_u64()?, Member::get(r)?))
             }),
-            13 => {
+            13 | KIND_PROPOSE_REMOVALS => {
                 let parts = decode_all(WHAT, body, |r| get_writes_with_ttls(bytes, r))?;
-                let write = |(bytes, ttls)| Write::from_bytes(bytes, ttls);
+                let write = |(bytes, ttls)| {
+                    let write = Write::from_bytes(bytes, ttls)?;
+                    Ok(write.marked_as_removal(kind == KIND_PROPOSE_REMOVALS))
+                };
                 let writes: Result<_, _> = parts.into_iter().map(write).collect();
                 Ok(Self::Propose(writes?))
             }

@@ -514,14 +514,15 @@ impl WriteBatch {
     }
 
     /// Treats the batch so far as if it only deleted, so that a full disk accepts it. The caller guarantees that its
-    /// puts are only small bookkeeping entries that accompany deletes.
+    /// puts only replace values with ones that are no larger, or are small bookkeeping entries.
     #[doc(hidden)]
     pub fn count_as_deletes(&mut self) {
         self.only_deletes = true;
     }
 
     /// Whether a full disk accepts the batch. Deletes need no space beyond their log record.
-    pub(crate) fn fits_full_disk(&self) -> bool {
+    #[doc(hidden)]
+    pub fn fits_full_disk(&self) -> bool {
         const MAX_ALLOWED_BYTES: usize = 256 << 10;
         self.only_deletes || self.is_allowed_on_full_disk && self.encoded_len() <= MAX_ALLOWED_BYTES
     }

@@ -144,9 +144,9 @@ pub struct Options {
     /// How long a buffered write may stay unsynced. Default: 1 s. With `None` it stays unsynced until the next `sync`
     /// write, flush or close, so power loss can lose several memtables of writes.
     pub background_sync: Option<Duration>,
-    /// Maximum size in bytes of the ballast file, which reserves disk space so that deletes and compaction still work
-    /// on a full disk. Within this limit, the file is two to four times as large as the uncompressed data, and at least
-    /// 4 MiB. 0 disables the reserve.
+    /// Maximum size in bytes of the ballast file, which keeps space for deletes and compactions if another program
+    /// fills the disk. Within this limit, the file is two to four times as large as the uncompressed data, and at least
+    /// 4 MiB. With 0, there is no such file.
     ///
     /// Default: 64 MiB. The limit is lower on small disks, and higher if a large memory budget makes the memtables
     /// larger than 64 MiB.

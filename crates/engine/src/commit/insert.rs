@@ -155,7 +155,7 @@ impl Core {
         if after != before {
             scheduler::count_memtables(self, after - before);
         }
-        if after >= self.settings.retire_bytes {
+        if after as u64 >= self.space.limit_size(self.settings.retire_bytes as u64) {
             // The memtable is full, so rotate it in the middle of the batch. If the batch writes to this tree again,
             // those operations go into the new memtable. Both memtables then retain the same WAL record.
             let so_far = CommitState {

@@ -588,6 +588,7 @@ impl Core {
         }
         let oldest = self.overview.oldest_need(None);
         let segments = segment - oldest.map_or(segment, |(lsn, _)| lsn.segment());
+        // On a small disk the segments are smaller than configured, which limits the log in proportion.
         let over_log =
             u64::from(segments) * self.settings.log_segment_bytes > self.settings.log_bytes;
         if !over_memory && !over_log {

@@ -18,7 +18,7 @@ use crate::core::{CommitGuard, CommitState, Core, MAX_IMMUTABLES, WorkState};
 /// The retry delay, in milliseconds, for a write that is rejected because the WAL or the holder of the commit lock
 /// waits for the disk.
 const DISK_RETRY_MS: u64 = 1;
-/// The retry delay, in milliseconds, for a write that is rejected because the memtables are full.
+/// The retry delay, in milliseconds, for a write that is rejected because the memtables or the disk are full.
 const FLUSH_RETRY_MS: u64 = 5;
 
 impl Core {
@@ -108,6 +108,9 @@ impl Core {
         if !self.set_aside.is_empty() {
             self.check_not_blocked(batch)?;
         }
+        if !self.has_room_for(batch) {
+            self.wait_for_room(batch, self.max_delay(options))?;
+        }
         if self.pacer.rate() == 0 && !self.must_wait() {
             return Ok(());
         }
@@ -119,6 +122,62 @@ impl Core {
             Some(Duration::ZERO) => self.admit_or_refuse(bytes),
             max_delay => self.delay(bytes, max_delay),
         }
+    }
+
+    #[inline]
+    fn has_room_for(&self, batch: &WriteBatch) -> bool {
+        let total_bytes = self.written_bytes() + batch.encoded_len() as u64;
+        self.space.admits(total_bytes, batch.fits_full_disk())
+    }
+
+    /// Waits while background work makes room on the disk. If it cannot, a put is refused, and a delete goes ahead.
+    #[cold]
+    fn wait_for_room(
+        self: &Arc<Self>,
+        batch: &WriteBatch,
+        max_delay: Option<Duration>,
+    ) -> Result<()> {
+        let started = self.env.clock.monotonic();
+        let mut outcome = |work: &mut WorkState| {
+            if let Err(closed) = self.check_open() {
+                return Some(Err(closed));
+            }
+            if batch.is_empty() || self.has_room_for(batch) {
+                return Some(Ok(()));
+            }
+            let exhausted_at = work.room.exhausted_at.filter(|_| !work.is_busy());
+            // A flush of the writes since the last search may free as much as they take.
+            let is_exhausted = exhausted_at
+                .is_some_and(|at| self.written_bytes() < at + batch.encoded_len() as u64);
+            if batch.fits_full_disk() {
+                if exhausted_at.is_some() {
+                    return Some(Ok(()));
+                }
+            } else if self.disk_full.load(Ordering::Relaxed) {
+                // The commit refuses the batch, unless a condition fails first.
+                return Some(Ok(()));
+            } else if is_exhausted {
+                // Another program may have freed space since the last measurement. A retry will find it.
+                scheduler::room::request(self, work);
+                let detail = format!(
+                    "the write has {} bytes, and there is room for {}",
+                    batch.encoded_len(),
+                    self.balance().writable_bytes
+                );
+                return Some(Err(Error::DiskFull(detail)));
+            }
+            if !work.room.is_wanted || !work.is_busy() {
+                scheduler::room::request_for_writer(self, work, batch.encoded_len() as u64);
+            }
+            let waited = self.env.clock.monotonic().saturating_sub(started);
+            let overloaded = Error::Overloaded {
+                retry_after_ms: FLUSH_RETRY_MS,
+            };
+            max_delay
+                .is_some_and(|max| waited >= max)
+                .then_some(Err(overloaded))
+        };
+        self.counted_as_stall(|| self.wait_for(&mut outcome))
     }
 
     /// Fails if the batch writes to a tree whose L0 has reached its file limit because a damaged file blocks

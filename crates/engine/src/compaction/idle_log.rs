@@ -119,6 +119,7 @@ fn shorten(core: &Core, segment: u32, began_at: Duration) -> Result<()> {
         core.versions.apply(edit)?;
     }
     core.trim_log()?;
-    core.resize_ballast();
-    Ok(log.release_spares()?)
+    log.release_spares()?;
+    core.measure_space();
+    Ok(())
 }

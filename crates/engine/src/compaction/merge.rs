@@ -17,6 +17,7 @@ use crate::compaction::pick::Plan;
 use crate::compaction::pick::garbage::Moves;
 use crate::compaction::relocate::Relocator;
 use crate::core::Core;
+use crate::core::space::Reservation;
 use crate::read::{Run, RunFiles, Source};
 use crate::table::blob::BlobPointer;
 use crate::table::iterator::InternalIterator;
@@ -39,6 +40,7 @@ pub(super) struct Compaction {
     pub(super) levels: Arc<Levels>,
     /// The blob files that live values are moved out of.
     pub(super) moves: Moves,
+    pub(super) reservation: Arc<Reservation>,
 }
 
 /// The key range of one merge within a compaction, with its readahead size and cancellation flag.
@@ -77,7 +79,7 @@ pub(super) fn merge(core: &Arc<Core>, job: &Compaction, part: &Part<'_>) -> Resu
         table: core.settings.table_options(plan.bottommost),
         table_bytes: match plan.output_level {
             0 => u64::MAX,
-            _ => core.settings.sstable_bytes,
+            _ => core.sstable_bytes(),
         },
         min_blob_bytes: core.settings.given.min_blob_bytes,
         namespace: job.tree.id,
@@ -95,8 +97,8 @@ pub(super) fn merge(core: &Arc<Core>, job: &Compaction, part: &Part<'_>) -> Resu
         is_dropped
     });
     let mut outputs = Outputs::of(core, options, surviving)?;
-    outputs.set_pacing(Pacing::Compaction(core));
-    let mut grandparents = Grandparents::new(plan, part.start, core.settings.sstable_bytes);
+    outputs.set_pacing(Pacing::Compaction(core, &job.reservation));
+    let mut grandparents = Grandparents::new(plan, part.start, core.sstable_bytes());
     let mut relocator = Relocator::new(core, &job.tree, &job.levels, &job.moves);
     let mut merged = Merged::default();
     let mut since_check = 0u32;

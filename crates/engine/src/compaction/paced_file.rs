@@ -7,6 +7,7 @@ use firn_io::fs::File;
 
 use crate::base::error::Result;
 use crate::core::Core;
+use crate::core::space::Reservation;
 
 /// A file's growth is reported to the pacer in steps of this many bytes.
 const STEP_BYTES: u64 = 128 << 10;
@@ -19,7 +20,7 @@ pub(super) enum Pacing<'a> {
     /// A flush: sleeps to stay within the rate limit of background writes (see `disk_share`).
     Flush(&'a Core),
     /// A compaction: sleeps like a flush, and also syncs the file in slices while the disk is slow.
-    Compaction(&'a Core),
+    Compaction(&'a Core, &'a Reservation),
 }
 
 /// A file being written, with the bytes that have been reported to the pacer and the bytes that have been synced.
@@ -50,14 +51,17 @@ impl PacedFile {
     fn end_step(&mut self, pacing: Pacing<'_>, bytes: u64) -> Result<()> {
         let new_bytes = bytes - self.charged_bytes;
         self.charged_bytes = bytes;
-        if let Pacing::Flush(core) | Pacing::Compaction(core) = pacing {
+        if let Pacing::Compaction(_, reservation) = pacing {
+            reservation.add_written(new_bytes);
+        }
+        if let Pacing::Flush(core) | Pacing::Compaction(core, _) = pacing {
             let written_bytes = core.observer.counters.write_bytes.get();
             let delay = core.pacer.charge_background(new_bytes, written_bytes);
             if !delay.is_zero() && may_sleep(core) {
                 core.env.clock.sleep(delay);
             }
         }
-        if let Pacing::Compaction(core) = pacing
+        if let Pacing::Compaction(core, _) = pacing
             && bytes - self.synced_bytes >= core.pacer.sync_slice_bytes()
         {
             self.timed(pacing, bytes, || Ok(self.file.sync_data()?))?;
@@ -74,7 +78,7 @@ impl PacedFile {
         bytes: u64,
         sync: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        let Pacing::Compaction(core) = pacing else {
+        let Pacing::Compaction(core, _) = pacing else {
             return sync();
         };
         let started = core.env.clock.monotonic();
@@ -86,10 +90,11 @@ impl PacedFile {
     }
 }
 
-/// Whether a job may sleep for the rate limit. It may not on a full disk, during close or with a stepped executor,
+/// Whether a job may sleep for the rate limit. It may not if space is short, during close or with a stepped executor,
 /// because everything else then waits for the job.
 fn may_sleep(core: &Core) -> bool {
     !core.disk_full.load(Ordering::Relaxed)
+        && !core.space.is_tight()
         && !core.closed.load(Ordering::Relaxed)
         && !core.env.exec.is_stepped()
 }

@@ -26,6 +26,8 @@
 //! 3. *Blob garbage collection.* Above a debt of 4 memtable sizes, the limit falls exponentially from the incoming rate
 //!    as the debt grows. That debt is paid continuously, so the limit settles without an integral term.
 //!
+//! The scheduler sets a further limit while disk space is tight (see `scheduler::room`).
+//!
 //! A write waits until the *earlier* writes are paid for at the limit, whatever its own size, and its own bytes delay
 //! the next write. A writer that may wait calls [`Pacer::delay_for`] and sleeps. One that may not calls
 //! `Pacer::try_admit`, and is rejected with a retry delay.
@@ -51,9 +53,9 @@
 //!
 //! # Invariants, and what a crash leaves
 //!
-//! * The limit never falls below 1/64 of a memtable per second, and the pacer delays no write by more than a second. So
-//!   it slows writers but never stops them, and very large or very many concurrent writes can exceed the limit. The
-//!   commit path stops writers when memtable memory runs out.
+//! * The limit for the backlog never falls below 1/64 of a memtable per second, and the pacer delays no write by more
+//!   than a second. So it slows writers but never stops them, and very large or very many concurrent writes can exceed
+//!   the limit. The commit path stops writers when memtable memory runs out.
 //! * Without a limit, the cost to a writer is one relaxed atomic load.
 //! * All state is in memory. After a restart, the pacer measures all rates anew.
 
@@ -210,6 +212,9 @@ struct State {
     pressure: f64,
     /// The controller's rate limit, in bytes per second.
     rate: Option<f64>,
+    /// The lowest of the limits that follow from the backlog, and the one for disk space, in bytes per second.
+    backlog_limit: Option<f64>,
+    space_limit: Option<f64>,
     /// A decaying maximum of the incoming write rate, so that idle periods do not lower it.
     incoming: Option<f64>,
     flushing: Throughput,
@@ -395,6 +400,19 @@ impl Pacer {
         state.pressure = pressure;
         state.updated = now;
         let limits = [by_pressure, by_flushes, self.collection_limit(&state)];
+        state.backlog_limit = limits.into_iter().flatten().reduce(f64::min);
+        self.publish_rate(&state);
+    }
+
+    /// Sets the limit in bytes per second that follows from a lack of disk space.
+    pub(crate) fn limit_for_space(&self, rate: Option<f64>) {
+        let mut state = self.state.lock();
+        state.space_limit = rate;
+        self.publish_rate(&state);
+    }
+
+    fn publish_rate(&self, state: &State) {
+        let limits = [state.backlog_limit, state.space_limit];
         let limit = limits.into_iter().flatten().reduce(f64::min);
         // At least 1: 0 means no limit.
         self.rate.store(

@@ -49,6 +49,9 @@
 //! if it overlaps more than ten SSTable sizes of the level below the output. No plan reads a file that is known to be
 //! damaged (see `damage`).
 //!
+//! A plan that does not fit on the disk is replaced by a smaller one. While space is tight, the plan that frees the
+//! most comes right after trigger 1, and on a full disk before it (see `room`).
+//!
 //! # Example
 //!
 //! ```text
@@ -77,12 +80,14 @@ pub(crate) mod garbage;
 mod hidden;
 mod obsolete;
 mod rewrite;
+pub mod room;
 
 use std::sync::Arc;
 
 use self::garbage::Victims;
 pub use self::obsolete::later;
 pub(crate) use self::rewrite::is_tiny;
+use self::room::Room;
 use crate::base::key::{FileId, SeqNo};
 use crate::base::options::LEVELS;
 use crate::tree::version::{FileMeta, KeyRange, LevelFile, Version};
@@ -189,6 +194,8 @@ pub struct Plan<T = ()> {
     pub inputs: Vec<(usize, Vec<Arc<LevelFile<T>>>)>,
     /// The files of the level below the output that overlap the inputs, by key.
     pub grandparents: Vec<Arc<LevelFile<T>>>,
+    /// Ascending keys before which the output must be cut.
+    pub cuts: Vec<Vec<u8>>,
     /// Whether the files are merged, moved or dropped.
     pub kind: PlanKind,
     /// What triggered the compaction.
@@ -256,6 +263,8 @@ pub struct PickOptions {
     pub blob_garbage_ratio: f64,
     /// The disk is full: compact tombstones in any level however few they are, since any of them may free space.
     pub reclaim: bool,
+    /// The free disk space.
+    pub room: Room,
     /// The tree's accumulated cost of reads that searched several runs, in bytes (see `read_debt`).
     pub read_debt: u64,
     /// A flush is writing another L0 file.
@@ -310,10 +319,21 @@ fn most_urgent<T, B>(picker: &Picker<'_, T, B>, victims: &Victims) -> Option<Pla
     if let Some(plan) = picker.plan_drop().or_else(|| picker.plan_damaged_l0()) {
         return Some(plan);
     }
+    let fit = |plan: Option<Plan<T>>| picker.fit(plan?);
     let collection_above = |score: f64, reserved_level| {
         victims.score.filter(|&own| own > score)?;
-        picker.plan_collection(victims, reserved_level)
+        fit(picker.plan_collection(victims, reserved_level))
     };
+    let for_room = |reserved_level| {
+        let is_tight = picker.options.room.is_tight;
+        let collection = || collection_above(0.0, reserved_level).filter(|_| is_tight);
+        fit(picker.plan_room(reserved_level)).or_else(collection)
+    };
+    if picker.options.reclaim
+        && let Some(plan) = for_room(None)
+    {
+        return Some(plan);
+    }
     // The base level, while a due L0 compaction waits for it. No other compaction may start from that level.
     let mut reserved_level = None;
     for (level, score) in picker.due() {
@@ -326,24 +346,26 @@ fn most_urgent<T, B>(picker: &Picker<'_, T, B>, victims: &Victims) -> Option<Pla
             _ if reserved_level == Some(level) => None,
             _ => picker.plan_level(level, Reason::LevelSize, score),
         };
-        if let Some(mut plan) = plan {
+        let is_blocked = plan.is_none();
+        if let Some(mut plan) = fit(plan) {
             plan.spares_reads = level == 0 && picker.spares_reads(&plan);
             return Some(plan);
         }
-        if level == 0 && (picker.set_aside.is_empty() || picker.is_any_marked()) {
+        if level == 0 && is_blocked && (picker.set_aside.is_empty() || picker.is_any_marked()) {
             // L0 is blocked by compactions of the base level. Starting more of those would starve L0.
             reserved_level = Some(picker.base);
         }
     }
-    collection_above(TOMBSTONE_SCORE, reserved_level)
-        .or_else(|| picker.plan_tombstones(reserved_level))
-        .or_else(|| picker.plan_reads(reserved_level))
-        .or_else(|| picker.plan_expired(reserved_level))
-        .or_else(|| picker.plan_hidden(reserved_level))
-        .or_else(|| picker.plan_collection(victims, reserved_level))
-        .or_else(|| picker.plan_old_versions(reserved_level))
-        .or_else(|| picker.plan_tiny_files())
-        .or_else(|| picker.plan_other_compression())
+    for_room(reserved_level)
+        .or_else(|| collection_above(TOMBSTONE_SCORE, reserved_level))
+        .or_else(|| fit(picker.plan_tombstones(reserved_level)))
+        .or_else(|| fit(picker.plan_reads(reserved_level)))
+        .or_else(|| fit(picker.plan_expired(reserved_level)))
+        .or_else(|| fit(picker.plan_hidden(reserved_level)))
+        .or_else(|| fit(picker.plan_collection(victims, reserved_level)))
+        .or_else(|| fit(picker.plan_old_versions(reserved_level)))
+        .or_else(|| fit(picker.plan_tiny_files()))
+        .or_else(|| fit(picker.plan_other_compression()))
 }
 
 /// Plans one step of a manual compaction from `start` (inclusive) to `end` (exclusive).
@@ -551,6 +573,7 @@ impl<'a, T> Group<'a, T> {
 /// * Half of the file has expired, or scans have skipped its expired entries. The output omits those values.
 /// * The file has old versions, and all its entries are visible to the oldest snapshot. The output has none.
 /// * Many tiny files become one or two.
+/// * The file overlaps more than fits on the disk. Each output overlaps less.
 /// * The file has another compression. The output has the configured one.
 ///
 /// # Concurrent compactions
@@ -1088,6 +1111,7 @@ impl<'a, T, B> Picker<'a, T, B> {
             output_level,
             inputs,
             grandparents: self.grandparents(output_level, &hull),
+            cuts: Vec::new(),
             kind: if moves {
                 PlanKind::Move
             } else {

@@ -17,7 +17,7 @@ use crate::base::event::Event;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::compaction::merge::Compaction;
 pub(crate) use crate::compaction::merge::pointer_of;
-use crate::compaction::pick::garbage::Victims;
+use crate::compaction::pick::garbage::{self, Victims};
 use crate::compaction::pick::{self, PickOptions, PlanKind, Reason};
 use crate::compaction::reclaim;
 use crate::compaction::set_aside;
@@ -28,18 +28,22 @@ use crate::core::{Core, Trees};
 use crate::tree::version::edit::{Op, VersionEdit};
 use crate::tree::{TableFile, Tree};
 
-/// A picked compaction whose inputs are marked as being compacted.
+/// A picked compaction whose inputs are marked as being compacted, and whose output has disk space reserved.
 #[derive(Debug)]
 pub struct Job(Arc<Compaction>);
 
 impl Drop for Job {
     fn drop(&mut self) {
         self.0.tree.compactions.fetch_sub(1, Ordering::AcqRel);
+        self.0.reservation.end();
     }
 }
 
 impl Job {
-    fn new(compaction: Compaction) -> Self {
+    fn new(core: &Core, compaction: Compaction) -> Self {
+        let moved_bytes: u64 = compaction.moves.values().sum();
+        let bytes = compaction.plan.output_bytes() + moved_bytes;
+        core.reserve_space(&compaction.reservation, bytes);
         compaction.tree.compactions.fetch_add(1, Ordering::AcqRel);
         for file in compaction.plan.files() {
             file.being_compacted.store(true, Ordering::Release);
@@ -131,6 +135,9 @@ fn pick_among(
             // collection cheaper, but a tree with few writes gets no more garbage.
             blob_garbage_ratio *= blob_garbage_ratio;
         }
+        if base_options.room.is_tight {
+            blob_garbage_ratio = blob_garbage_ratio.min(garbage::min_ratio(&levels, base_options));
+        }
         let options = PickOptions {
             blob_garbage_ratio,
             read_debt: tree.read_debt.bytes(),
@@ -169,7 +176,8 @@ fn pick_among(
         {
             best = Some(Compaction {
                 tree: Arc::clone(tree),
-                moves: victims.moves(&plan, options.sstable_bytes),
+                moves: victims.moves(&plan, &options),
+                reservation: Arc::default(),
                 plan,
                 levels,
             });
@@ -180,7 +188,7 @@ fn pick_among(
     if plan.kind != PlanKind::Drop && (plan.level == 0 || plan.reason == Reason::Reads) {
         tree.read_debt.settle(|debt| plan.debt_after(debt));
     }
-    Some(Job::new(best))
+    Some(Job::new(core, best))
 }
 
 /// Runs a job. The caller must clear its marks afterwards.
@@ -238,6 +246,10 @@ fn carry_out(core: &Arc<Core>, job: &Arc<Compaction>) -> Result<()> {
         let expired = entries(|file| file.expiry().map_or(0, |expiry| expiry.count));
         counters.expired_dropped.add(expired);
         return Ok(());
+    }
+    if core.space.is_tight() {
+        // The ballast may hold a part of the reserved space.
+        core.measure_space();
     }
     let started = core.env.clock.monotonic();
     let read_bytes = plan.files().map(|file| file.meta.file_bytes).sum();

@@ -7,15 +7,18 @@
 //! A failed job leaves the database unchanged, is reported to the listener, and is retried with exponential backoff of
 //! up to 30 s. Flushes and compactions back off independently. If a compaction cannot read a file, only that file backs
 //! off (see `set_aside`). A failure does not block writes directly: writers stall only when memtables cannot be
-//! flushed. On a full disk the ballast is released and puts are rejected. While jobs are retried, a timer polls for
-//! free space and forces new deletes to be flushed and compacted, since only that frees space.
+//! flushed. A lack of disk space is the subject of `room`.
+
+pub(crate) mod room;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use firn_io::exec::{Lane, Priority};
+use firn_io::exec::Priority;
 
+pub(crate) use self::room::count_memtables;
+pub use self::room::disk_full;
 use crate::base::error::{Error, Result};
 use crate::base::event::Event;
 use crate::base::key::{FileId, SeqNo};
@@ -80,6 +83,7 @@ pub fn schedule(core: &Arc<Core>) {
         forget_settled_files(core, &work);
     }
     core.note_jobs(&work);
+    core.pacer.limit_for_space(room::write_rate(core, &work));
     drop(work);
     reclaim::set_alarm(core);
 }
@@ -130,10 +134,12 @@ fn run_flush(core: &Arc<Core>, tree: &Arc<Tree>) {
         // Skip the flush during close: the data is safe in the WAL.
         Ok(())
     } else {
+        // The ballast may hold space that the flush needs.
+        core.measure_space();
         core.run_job(|| core.flush_urgency.run(|| flush::flush_oldest(core, tree)))
     };
     core.trim_after_job();
-    core.resize_ballast();
+    room::review(core);
     let mut work = core.work.lock();
     work.flushes -= 1;
     tree.flushing.store(false, Ordering::Release);
@@ -153,9 +159,10 @@ fn submit_cut(core: &Arc<Core>, work: &mut WorkState, external: &External) {
 }
 
 fn run_cut(core: &Arc<Core>) {
+    core.measure_space();
     let result = core.run_job(|| flush_oldest(core));
     core.trim_after_job();
-    core.resize_ballast();
+    room::review(core);
     let mut work = core.work.lock();
     work.flushes -= 1;
     if let Some(external) = &core.external {
@@ -178,13 +185,15 @@ fn run_compaction(core: &Arc<Core>, job: Job, priority: Priority) {
         Ok(()) => Ok(()),
     };
     core.trim_after_job();
-    core.resize_ballast();
-    let mut work = core.work.lock();
+    let work = core.work.lock();
     // Release the inputs under the lock. Otherwise the picker could read the old levels, then see the inputs as free.
     job.release();
     core.overview.look_at(job.tree_id());
-    work.prompt_compactions -= usize::from(priority == Priority::Medium);
     drop(job);
+    drop(work);
+    room::review(core);
+    let mut work = core.work.lock();
+    work.prompt_compactions -= usize::from(priority == Priority::Medium);
     work.compactions -= 1;
     finish(core, work, Task::Compaction, result);
     // Dropping the job released its input tables, so rebalance the table and block caches.
@@ -260,12 +269,11 @@ fn finish(
             let retry_state = task.retry_state(&mut work);
             retry_state.failures = 0;
             retry_state.last_error = None;
+            work.room.exhausted_at = None;
             core.work_done.notify_all();
             drop(work);
-            if core.disk_full.load(Ordering::Acquire) {
-                poll_free_space(core);
-            }
             schedule(core);
+            room::settle(core);
         }
         Err(_) if core.closed.load(Ordering::Acquire) => {
             core.work_done.notify_all();
@@ -288,6 +296,7 @@ fn finish(
             drop(work);
             report_failure(core, task, &error, delay);
             if full {
+                core.note_lack_of_space();
                 disk_full(core, &error.to_string());
             }
             if error.is_out_of_files() {
@@ -307,6 +316,9 @@ fn retry_after(core: &Arc<Core>, task: Task, delay: Duration) {
         Priority::High,
         Box::new(move || {
             let Some(core) = weak.upgrade() else { return };
+            if matches!(task, Task::Flush) && !core.may_flush_fit() && core.check_open().is_ok() {
+                return retry_after(&core, task, delay);
+            }
             task.retry_state(&mut core.work.lock()).retry_armed = false;
             schedule(&core);
             let mut work = core.work.lock();
@@ -315,35 +327,6 @@ fn retry_after(core: &Arc<Core>, task: Task, delay: Duration) {
                 *task.retry_state(&mut work) = RetryState::default();
                 core.work_done.notify_all();
             }
-        }),
-    );
-}
-
-/// Starts the timer that polls for free space, unless it is already running.
-fn schedule_space_poll(core: &Arc<Core>) {
-    if std::mem::replace(&mut core.work.lock().room_armed, true) {
-        return;
-    }
-    let weak = Arc::downgrade(core);
-    core.env.exec.submit_after(
-        DISK_FULL_RETRY,
-        Priority::High,
-        Box::new(move || {
-            let Some(core) = weak.upgrade() else { return };
-            core.work.lock().room_armed = false;
-            if core.closed.load(Ordering::Acquire) {
-                return;
-            }
-            if !complete_drops(&core) {
-                schedule_space_poll(&core);
-            }
-            if core.disk_full.load(Ordering::Acquire) {
-                poll_free_space(&core);
-            }
-            if core.disk_full.load(Ordering::Acquire) {
-                rotate_to_free_space(&core);
-            }
-            schedule(&core);
         }),
     );
 }
@@ -380,109 +363,11 @@ fn complete_drops(core: &Arc<Core>) -> bool {
     is_done
 }
 
-/// Rotates the memtables while the disk is full. They hold mostly deletes, which free space only after a flush and a
-/// compaction, and without puts they would never fill up.
-fn rotate_to_free_space(core: &Core) {
-    let work = core.work.lock();
-    if work.flush.last_error.is_some() || work.flushes > 0 {
-        return;
-    }
-    drop(work);
-    let commit = core.commit_lock();
-    for tree in core.trees.load().iter() {
-        // Rotation fails only without a WAL, when nothing was written. The next poll retries.
-        let _ = core.rotate(&commit, tree);
-    }
-}
-
-/// Adds `bytes` to the total memory of the memtables. Schedules a resize of the ballast if that total outgrows it.
-#[inline]
-pub(crate) fn count_memtables(core: &Arc<Core>, bytes: usize) {
-    if core.outgrows_ballast(bytes) {
-        resize_ballast_soon(core);
-    }
-}
-
-#[cold]
-fn resize_ballast_soon(core: &Arc<Core>) {
-    let weak = Arc::downgrade(core);
-    let resize = move || {
-        let Some(core) = weak.upgrade() else { return };
-        core.resize_ballast();
-        if core.is_short_of_flush_space() {
-            // Run as a job, because this deletes files, which it may not do after a close.
-            let _ = core.run_as_job(|| {
-                disk_full(&core, "the free space is needed to flush the memtables");
-                Ok(())
-            });
-            schedule(&core);
-        }
-    };
-    // Use the thread that prepares WAL segments, because the other background threads may be busy with long jobs.
-    core.env.exec.submit_to(Lane::WalPrepare, Box::new(resize));
-}
-
-/// Enters the disk-full state, in which puts are rejected. Releases the ballast, so that deletes can be logged and
-/// memtables flushed, and starts polling for free space.
-pub fn disk_full(core: &Arc<Core>, detail: &str) {
-    if core.disk_full.swap(true, Ordering::AcqRel) {
-        return;
-    }
-    core.observer.emit(Event::DiskFull {
-        detail: detail.to_string(),
-    });
-    // On a full disk, compaction picks work that it would otherwise skip.
-    for tree in core.trees.load().iter() {
-        core.overview.look_at(tree.id);
-    }
-    // Also drop WAL segments that are kept only for watches. A failure here recurs and is reported after the next
-    // flush.
-    let _ = core.trim_log();
-    // Release the ballast only after `trim_log`, which has switched the WAL to small segments. One segment of the
-    // normal size could use up all the space that a small ballast frees.
-    core.release_ballast();
-    core.work_done.notify_all();
-    schedule_space_poll(core);
-}
-
-/// Leaves the disk-full state if there is room for the ballast and a memtable's flush.
-fn poll_free_space(core: &Arc<Core>) {
-    match try_restore_ballast(core) {
-        Ok(true) => {
-            core.disk_full.store(false, Ordering::Release);
-            let mut work = core.work.lock();
-            work.flush.last_error = None;
-            work.compaction.last_error = None;
-            drop(work);
-            core.observer.emit(Event::DiskRecovered);
-        }
-        Ok(false) | Err(_) => schedule_space_poll(core),
-    }
-}
-
-/// Checks whether there is enough free space for writes, and restores the ballast if so.
-fn try_restore_ballast(core: &Core) -> Result<bool> {
-    let space = core.env.fs.space(&core.dir)?;
-    let needed = core
-        .bytes_to_resume(space.total)
-        .saturating_add(core.settings.log_segment_bytes);
-    if space.available < needed {
-        return Ok(false);
-    }
-    place_ballast(core)?;
-    Ok(true)
-}
-
-/// Creates or resizes the ballast file to suit the store's size, as far as the disk has space.
-pub fn place_ballast(core: &Core) -> Result<()> {
-    core.restore_ballast()
-}
-
 /// Updates the write pacer with the current flush and compaction backlog.
 pub fn update_pacing(core: &Core) {
     let load = run::load(core);
     let is_collection_behind = core.pacer.record_collection_debt(core.collection_debt());
-    let is_behind = is_collection_behind || core.pacer.is_behind(&load);
+    let is_behind = is_collection_behind || core.pacer.is_behind(&load) || core.space.is_tight();
     core.urgency.set(is_behind);
     // Stop flushes from yielding before writers are throttled. Writers never yield the CPU, so a flush that yields
     // may get too little CPU time to catch up.

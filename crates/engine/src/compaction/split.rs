@@ -78,6 +78,9 @@ fn readahead_bytes(core: &Core, job: &Compaction) -> usize {
 /// Ascending keys that cut the inputs into parts of about equal size. Empty if the compaction is not split.
 fn cuts(core: &Core, job: &Compaction) -> Result<Vec<Vec<u8>>> {
     let plan = &job.plan;
+    if !plan.cuts.is_empty() {
+        return Ok(plan.cuts.clone());
+    }
     let slots = max_merges(core);
     let bytes: u64 = plan.files().map(|file| file.meta.file_bytes).sum();
     let parts = bytes / core.settings.sstable_bytes.saturating_mul(MIN_PART_TABLES);

@@ -288,13 +288,13 @@ fn run(core: &Arc<Core>, tree: &Arc<Tree>, activity: &Activity) {
     // report that.
     if is_quiet {
         let _ = core.run_as_job(|| {
-            survey_tables(core, tree, &|| is_still_quiet(tree))?;
+            survey_tables(core, tree, true, &|| is_still_quiet(tree))?;
             survey_compression(core, tree)?;
             survey_memtable(core, tree)
         });
     } else if !has_levels_to_compact(core, tree) {
         let goes_on = || !has_levels_to_compact(core, tree);
-        let _ = core.run_as_job(|| survey_tables(core, tree, &goes_on));
+        let _ = core.run_as_job(|| survey_tables(core, tree, false, &goes_on));
     }
     core.overview.look_at(tree.id);
     if let Some(schedule) = core.schedule {
@@ -311,11 +311,21 @@ fn has_levels_to_compact(core: &Core, tree: &Tree) -> bool {
     pick::debt_bytes(&tree.state().levels, &core.pick_options()) > 0
 }
 
-/// Estimates the hidden bytes of each SSTable that has no estimate yet. In a quiet tree, also measures old versions.
-/// Stops when `goes_on` returns false.
-fn survey_tables(core: &Core, tree: &Tree, goes_on: &dyn Fn() -> bool) -> Result<()> {
+/// Surveys a tree's new SSTables at once, because disk space is tight. The caller runs as a job.
+pub(crate) fn estimate_garbage(core: &Core, tree: &Tree) {
+    // A survey fails only if the database closes or a file is damaged, and the file's readers report that.
+    let _ = survey_tables(core, tree, true, &|| true);
+}
+
+/// Estimates the hidden bytes of each SSTable that has no estimate yet. With `is_quiet`, also takes large samples and
+/// measures old versions. Stops when `goes_on` returns false.
+fn survey_tables(
+    core: &Core,
+    tree: &Tree,
+    is_quiet: bool,
+    goes_on: &dyn Fn() -> bool,
+) -> Result<()> {
     let levels = Arc::clone(&tree.state().levels);
-    let is_quiet = is_still_quiet(tree);
     let has_many_blobs = levels.blob_bytes() >= levels.table_bytes() / BUSY_BLOB_DIVISOR;
     for (level, files) in levels.levels().iter().enumerate() {
         for (at, file) in files.files().iter().enumerate() {

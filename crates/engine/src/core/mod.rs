@@ -17,6 +17,7 @@ mod removals;
 pub(crate) mod reservations;
 mod residency;
 pub mod snapshot;
+pub(crate) mod space;
 mod table_format;
 mod tables;
 pub(crate) mod watched_reads;
@@ -46,7 +47,6 @@ use crate::base::options::{Compression, Options};
 use crate::compaction::pacing::Pacer;
 use crate::compaction::pick::{self, PickOptions};
 use crate::compaction::set_aside::SetAside;
-pub(crate) use crate::core::ballast::Ballast;
 use crate::core::changefeed::Feed;
 pub(crate) use crate::core::commit_lock::CommitGuard;
 use crate::core::expiry_horizon::ExpiryHorizon;
@@ -56,6 +56,7 @@ use crate::core::publish::{Acks, Queue};
 pub use crate::core::removals::{Removal, Removals};
 use crate::core::reservations::Reservations;
 use crate::core::snapshot::SnapshotList;
+use crate::core::space::{Account, Footprint};
 pub use crate::core::tables::TableCache;
 use crate::core::watched_reads::WatchedReads;
 use crate::state_machine::state::External;
@@ -243,8 +244,8 @@ pub struct WorkState {
     pub flush: RetryState,
     /// Retry state of compactions.
     pub compaction: RetryState,
-    /// The timer that checks a full disk for free space is armed.
-    pub room_armed: bool,
+    /// The search for free disk space.
+    pub(crate) room: RoomSearch,
     /// While set, only memtables up to this sequence number are flushed, so that a checkpoint gets a consistent cut
     /// across all trees.
     pub flush_only_up_to: Option<SeqNo>,
@@ -252,6 +253,28 @@ pub struct WorkState {
     pub compaction_paused: usize,
     /// A caller is waiting for all compactions to finish.
     pub draining: bool,
+}
+
+impl WorkState {
+    /// Whether a flush or a compaction is queued or running.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.flushes + self.compactions > 0
+    }
+}
+
+/// The state of `compaction::scheduler::room`, which makes room on the disk.
+#[derive(Debug, Default)]
+pub(crate) struct RoomSearch {
+    /// A job that looks for room is queued.
+    pub(crate) is_requested: bool,
+    /// The timer that checks a full disk is armed.
+    pub(crate) is_polling: bool,
+    /// A writer waits for room.
+    pub(crate) is_wanted: bool,
+    /// The total size of all batches when the memtables were last rotated in this search.
+    pub(crate) flushed_at: Option<u64>,
+    /// The total size of all batches when the last search ended, unless a job or a measurement has followed.
+    pub(crate) exhausted_at: Option<u64>,
 }
 
 /// The state of `compaction::idle_log`, which shortens the WAL of an idle database.
@@ -349,8 +372,8 @@ pub struct Core {
     pub log_segment: AtomicU32,
     /// The timer that shortens the WAL of an idle database.
     pub(crate) idle_log: IdleLog,
-    /// The space that is reserved for a full disk.
-    pub(crate) ballast: Ballast,
+    /// The account of disk space.
+    pub(crate) space: Account,
     /// A background fsync of buffered writes is scheduled.
     pub sync_armed: AtomicBool,
     /// The disk is full, and puts are rejected.
@@ -487,10 +510,12 @@ impl Core {
         }
         self.limit_collection_debt(tree, &state.levels);
         self.overview.reshaped(tree.id, backlog);
+        self.space.record(tree.id, Footprint::of(&state.levels));
         if tree.is_dropped() {
             // A concurrent namespace drop may already have cleared the statistics, so undo the update.
             self.overview
                 .reshaped(tree.id, CompactionBacklog::default());
+            self.space.record(tree.id, Footprint::default());
         }
     }
 
@@ -531,11 +556,13 @@ impl Core {
     /// The picker options common to all trees. The caller fills in the per-tree fields.
     pub fn pick_options(&self) -> PickOptions {
         let settings = &self.settings;
+        let memtable_bytes = self.space.limit_size(settings.memtable_bytes as u64);
         PickOptions {
             l0_trigger: settings.given.l0_compaction_trigger,
             level_ratio: settings.given.level_ratio,
-            base_bytes: (settings.memtable_bytes as u64).saturating_mul(4),
-            sstable_bytes: settings.sstable_bytes,
+            base_bytes: memtable_bytes.saturating_mul(4),
+            sstable_bytes: self.sstable_bytes(),
+            room: self.balance().room,
             blob_garbage_ratio: settings.given.blob_garbage_ratio,
             reclaim: self.disk_full.load(Ordering::Relaxed),
             read_debt: 0,
@@ -583,7 +610,7 @@ impl Core {
     pub fn trim_log(&self) -> Result<()> {
         let log = self.log()?;
         let is_full = self.disk_full.load(Ordering::Acquire);
-        log.set_scarce(is_full)?;
+        self.fit_log()?;
         // Trim only up to the position in the manifest, even if less is needed by now: recovery starts there.
         let Some(start) = self.versions.log_start() else {
             return Ok(());
@@ -591,8 +618,10 @@ impl Core {
         let bytes = if is_full {
             self.feed.hold(None);
             0
-        } else {
+        } else if self.space.retains_log.load(Ordering::Relaxed) {
             self.settings.given.changefeed_bytes
+        } else {
+            0
         };
         let limits = (bytes, self.settings.given.changefeed_age);
         let now = self.env.clock.monotonic();

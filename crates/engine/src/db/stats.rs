@@ -88,6 +88,18 @@ impl Db {
         stats(self.core())
     }
 
+    /// About how many bytes of puts fit on the disk, without the space that the database can still free. `None`
+    /// if the file system does not report its size. Blocks.
+    ///
+    /// ```
+    /// # let db = firn_engine::Db::in_memory()?;
+    /// assert_ne!(db.writable_bytes(), Some(0));
+    /// # Ok::<(), firn_engine::Error>(())
+    /// ```
+    pub fn writable_bytes(&self) -> Option<u64> {
+        self.core().writable_bytes()
+    }
+
     /// Returns the hit counts of data, indexes and filters, and the memory of indexes and filters.
     ///
     /// ```

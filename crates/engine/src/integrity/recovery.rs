@@ -46,14 +46,15 @@ use crate::compaction::reclaim;
 use crate::compaction::scheduler;
 use crate::compaction::set_aside::SetAside;
 use crate::compaction::survey;
+use crate::core::IdleLog;
 use crate::core::changefeed::{DropRecord, Feed};
 use crate::core::expiry_horizon::ExpiryHorizon;
 use crate::core::group::Group;
 use crate::core::publish::{Acks, Queue};
 use crate::core::reservations::Reservations;
 use crate::core::snapshot::SnapshotList;
+use crate::core::space::Account;
 use crate::core::watched_reads::WatchedReads;
-use crate::core::{Ballast, IdleLog};
 use crate::core::{
     CommitState, Core, Gate, MAX_PRELOADED_TABLES, RECORD_BATCH, RECORD_DROP, Removals, Settings,
     TableCache, Trees, USUAL_MEMTABLE_BYTES, WorkState,
@@ -126,9 +127,7 @@ fn open_as(
     match open(&mut lock, false) {
         Err(error) if error.is_out_of_space() && !read_only => {
             release_ballast(&env, dir);
-            let core = open(&mut lock, true)?;
-            scheduler::disk_full(&core, &error.to_string());
-            Ok(core)
+            open(&mut lock, true)
         }
         opened => opened,
     }
@@ -296,7 +295,7 @@ fn open_locked(
         feed,
         log_segment: AtomicU32::new(0),
         idle_log: IdleLog::default(),
-        ballast: Ballast::default(),
+        space: Account::default(),
         sync_armed: AtomicBool::new(false),
         disk_full: AtomicBool::new(false),
         closed: AtomicBool::new(false),
@@ -348,9 +347,13 @@ fn open_locked(
             rotate_replayed_memtables(&core)?;
             idle_log::after_new_segment(&core, last_seqno);
         }
-        if !is_full {
-            core.resize_ballast();
+        if is_full {
+            scheduler::disk_full(
+                &core,
+                "opening the database needed the space of the ballast",
+            );
         }
+        scheduler::room::measure(&core);
         scheduler::schedule(&core);
         open_tables(&core);
         reclaim::learn_expiry(&core);

@@ -15,6 +15,7 @@ use crate::compaction::reclaim;
 use crate::compaction::scheduler;
 use crate::compaction::survey;
 use crate::core::changefeed::Committed;
+use crate::core::space::Footprint;
 use crate::core::{CommitState, Core, MAX_IMMUTABLES, RECORD_BATCH, RECORD_DROP, Trees, closing};
 use crate::integrity::checkpoint::checkpoint;
 use crate::state_machine::deadlines::Deadlines;
@@ -386,10 +387,11 @@ impl Applier {
     fn is_filled_to(&self, external: &External, tenths: usize) -> bool {
         let core = &self.core;
         let threshold = |bytes: usize| bytes / 10 * tenths;
+        let memtable_bytes = core.space.limit_size(core.settings.memtable_bytes as u64) as usize;
         let over_budget =
             core.memtables_bytes.load(Ordering::Relaxed) > threshold(core.settings.memtables_bytes);
         over_budget && external.waiting() == 0
-            || external.largest_memtable() >= threshold(core.settings.memtable_bytes)
+            || external.largest_memtable() >= threshold(memtable_bytes)
     }
 
     /// Whether an early cut would free space. Without it, deleted and expired data would stay in the files of an idle
@@ -551,6 +553,7 @@ impl Applier {
         self.core.uncount_memtables(tree.set_dropped());
         self.core.overview.forget(tree);
         self.core.forget_collection_debt(tree);
+        self.core.space.record(tree.id, Footprint::default());
         external.drop_namespace(tree.id);
         external.deadlines.lock().remove(&tree.id);
         self.swap_trees(|trees| trees.remove(tree.id));
@@ -593,43 +596,35 @@ impl Applier {
         self.core.disk_full.load(Ordering::Acquire)
     }
 
-    /// Whether the database is in the disk-full state or the last flush failed for lack of space.
+    /// Whether the log's owner should free what it can: space is tight, or the last flush failed for lack of it.
     pub fn is_short_of_room(&self) -> bool {
         let last_error = |core: &Core| {
             let work = core.work.lock();
             let error = work.flush.last_error.as_ref();
             error.is_some_and(Error::is_out_of_space)
         };
-        self.is_disk_full() || last_error(&self.core)
+        self.is_disk_full() || self.core.space.is_tight() || last_error(&self.core)
     }
 
-    /// Enters the disk-full state because the log's owner found the disk full or nearly full. The state ends
-    /// automatically once there is space for the database's needs plus the bytes set by [`Self::keep_free`].
+    /// Whether the log should do with small segments, and with one spare.
+    pub fn is_log_scarce(&self) -> bool {
+        self.core.is_log_scarce()
+    }
+
+    /// Enters the disk-full state because the log's owner found the disk full. The state ends by itself once there is
+    /// space for puts.
     pub fn note_disk_full(&self, detail: &str) {
         scheduler::disk_full(&self.core, detail);
     }
 
-    /// Sets the free bytes that the log's owner needs, on top of the database's own needs, before the disk-full state
-    /// ends.
-    pub fn keep_free(&self, bytes: u64) {
+    /// Measures the disk, on which the log's owner needs room for segments of `log_segment_bytes`. Returns the size of
+    /// the puts that may still be admitted. Blocks.
+    pub fn measure_space(&self, log_segment_bytes: u64) -> u64 {
         if let Some(external) = &self.core.external {
-            external.kept_free.store(bytes, Ordering::Relaxed);
+            let needed = &external.log_segment_bytes;
+            needed.store(log_segment_bytes, Ordering::Relaxed);
         }
-    }
-
-    /// Sets the free bytes below which the log's owner calls [`note_disk_full`](Self::note_disk_full). The disk-full
-    /// state ends only once more than that is free.
-    pub fn set_full_below(&self, bytes: u64) {
-        if let Some(external) = &self.core.external {
-            external.full_below.store(bytes, Ordering::Relaxed);
-        }
-    }
-
-    /// Free disk space needed to flush all memtables, in bytes; at least the size of one memtable.
-    pub fn flush_bytes(&self) -> u64 {
-        let core = &self.core;
-        let all = core.memtables_bytes.load(Ordering::Relaxed);
-        all.max(core.settings.memtable_bytes) as u64
+        scheduler::room::measure(&self.core).writable_bytes
     }
 
     /// Whether the flush backlog is so large that the log should accept no more entries, since applying them would only

@@ -187,10 +187,8 @@ pub struct External {
     pub(crate) deadlines: Mutex<BTreeMap<NamespaceId, Deadlines>>,
     /// An entry was applied partially, so the in-memory state matches no log position.
     has_failed: AtomicBool,
-    /// Free disk space that the log's owner requires, in bytes; see [`keep_free`](crate::Applier::keep_free).
-    pub kept_free: AtomicU64,
-    /// The free bytes below which the log's owner declares the disk full.
-    pub(crate) full_below: AtomicU64,
+    /// The size of the log's segments, for which the account of disk space leaves room.
+    pub(crate) log_segment_bytes: AtomicU64,
 }
 
 impl External {
@@ -244,8 +242,7 @@ impl External {
             may_expire: AtomicBool::new(applied.is_some()),
             deadlines: Mutex::default(),
             has_failed: AtomicBool::new(false),
-            kept_free: AtomicU64::new(0),
-            full_below: AtomicU64::new(0),
+            log_segment_bytes: AtomicU64::new(0),
         })
     }
 

@@ -90,8 +90,8 @@ use crate::wal::record::{
     frame_bytes,
 };
 use crate::wal::segment::{
-    END_RESERVE_BYTES, FileName, MIN_SYSCALL_BYTES, Pool, SEGMENT_HEADER_BYTES, Segment,
-    SegmentFile, SpareStats,
+    END_RESERVE_BYTES, FIRST_SEGMENT_BYTES, FileName, MIN_SYSCALL_BYTES, Pool,
+    SEGMENT_HEADER_BYTES, Segment, SegmentFile, SpareStats,
 };
 use crate::wal::writer::gather::{WriteOrder, WriteTime};
 use crate::wal::writer::next::{AfterNext, EarlySwitch, Next, Request, Room};
@@ -108,6 +108,8 @@ const COALESCE_SYSCALL_BYTES: u64 = 4 << 20;
 const MAX_WRITEBACK_BYTES: u64 = 1 << 20;
 /// Maximum capacity of the scratch buffer retained between appends.
 const MAX_SCRATCH_BYTES: usize = 1 << 20;
+/// The disk has room for at least this many segments, so that the empty ones take only a small part of it.
+const MIN_SEGMENTS_PER_DISK: u64 = 128;
 
 /// Called after every sync, on the syncing thread, with the durable position or the error that poisoned the log. Calls
 /// are serialized and ordered, and happen before [`Log::synced`] advances and before waiting [`Log::sync_to`] calls
@@ -118,8 +120,8 @@ pub type SyncListener = Arc<dyn Fn(Result<Lsn>) + Send + Sync>;
 /// Options for opening a log.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
-    /// Segment size in bytes, clamped to between 4 KiB and 1 GiB. The first segments of a new log are smaller, and a
-    /// segment for an oversized record is larger.
+    /// Segment size in bytes, clamped to between 4 KiB and 1 GiB. The first segments of a new log are smaller, and so
+    /// are all on a small disk. A segment for an oversized record is larger.
     pub segment_bytes: u64,
     /// Write segments through a memory mapping if the file system supports it and the log is not synced often.
     pub mapped: bool,
@@ -240,6 +242,8 @@ struct Shared {
     pool: Mutex<Pool>,
     /// The pool's statistics, readable while a segment preparation holds the pool lock.
     spares: Arc<SpareStats>,
+    /// The value of the last call of [`Log::set_scarce`].
+    is_scarce: AtomicBool,
     sync: std::sync::Mutex<SyncState>,
     /// Signalled when a sync ends; used with `sync`. This is the standard library's condition variable, because that of
     /// `parking_lot` moves waiters to the mutex's queue. They would then wake one after another instead of all at once.
@@ -348,11 +352,15 @@ impl Log {
         mut options: LogOptions,
         replay: impl FnMut(Record<'_>) -> std::result::Result<(), E>,
     ) -> std::result::Result<Replayed, E> {
+        env.fs.create_dir_all(dir)?;
+        // Some file systems report no size.
+        let disk = env.fs.space(dir).ok().filter(|space| space.total > 0);
+        let max_bytes = disk.map_or(u64::MAX, |space| space.total / MIN_SEGMENTS_PER_DISK);
         options.segment_bytes = options
             .segment_bytes
+            .min(max_bytes.max(FIRST_SEGMENT_BYTES))
             .clamp(4 << 10, 1 << 30)
             .next_multiple_of(8);
-        env.fs.create_dir_all(dir)?;
         let mut rewrites = Rewrites::new(&env.fs, dir);
         let on_progress = |segment: &_, end, synced| rewrites.read(segment, end, synced);
         let replay_state =
@@ -506,10 +514,20 @@ impl Log {
         }
     }
 
+    /// The size of a full segment. On a small disk it is below the configured size.
+    pub fn segment_bytes(&self) -> u64 {
+        self.shared.options.segment_bytes
+    }
+
     /// Switches the full-disk mode on or off. While it is on, the log keeps at most one spare file, deletes the others,
     /// and creates only small segments. Performs I/O.
     pub fn set_scarce(&self, is_scarce: bool) -> Result<()> {
-        self.shared.pool.lock().set_scarce(is_scarce)
+        // The pool is locked while a segment is being prepared, so leave it alone while space stays ample.
+        let was_scarce = self.shared.is_scarce.swap(is_scarce, Ordering::Relaxed);
+        if is_scarce || was_scarce {
+            self.shared.pool.lock().set_scarce(is_scarce)?;
+        }
+        Ok(())
     }
 
     /// Frees the disk space that only speeds up a busy log: the spare files and a second prepared segment. Keeps the

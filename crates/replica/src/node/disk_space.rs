@@ -1,9 +1,8 @@
 //! Handling of full disks in a cluster.
 //!
-//! Each node polls its free space and reserves enough for its log and for the memtables that it has to flush. Below
-//! that, it tells the engine that the disk is full, just as a failed flush would. The engine then releases its ballast
-//! file, compacts old files with the freed space, and looks for more to reclaim. The node also takes snapshots and
-//! purges the log as early as possible, because old snapshots and log segments hold on to space.
+//! Each node polls its engine's account of disk space, which decides how much can be written and when the disk is full.
+//! While space is tight, the node takes snapshots and purges the log as early as possible, because old snapshots and
+//! log segments hold on to space.
 //!
 //! The leader asks all voters for the largest write that they have space for, and announces the cluster's limit: the
 //! largest that a majority can accept. Larger writes are rejected before they are proposed. Deletes are exempt, and the
@@ -43,9 +42,8 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// below `LOW_SPACE_BYTES` bytes.
 const POLLS_PER_QUERY: u32 = 3;
 const LOW_SPACE_BYTES: u64 = 1 << 30;
-/// A node's write limit is 1/`SAFETY_FACTOR` of its free space. A write is stored twice (log and SSTable), and a peer's
-/// report may be two polls old.
-const SAFETY_FACTOR: u64 = 2 * 3;
+/// A node's write limit is 1/`SAFETY_FACTOR` of what it can write, because a peer's report may be two polls old.
+const SAFETY_FACTOR: u64 = 3;
 /// The first protocol version that supports disk space requests.
 const DISK_SPACE_VERSION: u16 = 2;
 /// Minimum interval between attempts to transfer leadership.
@@ -137,16 +135,17 @@ impl Inner {
     /// Polls this node's free space and updates its limit. Returns whether the disk is full.
     async fn poll_disk(self: &Arc<Self>) -> bool {
         let polled = self.run_blocking(|inner| {
-            let segment = inner.options.log.segment_bytes;
+            let segment = inner.log.segment_bytes();
             let shortages = inner.log.out_of_space_count();
             let had_shortage = shortages > inner.disk_space.shortages.load(Ordering::Relaxed);
             let has_shortage = had_shortage || inner.log.is_out_of_space();
             if has_shortage {
                 // Tell the log first. `poll_disk` releases the ballast file, and a large new log segment could take all
                 // of the freed space.
-                let _ = inner.log.set_disk_full(true);
+                let _ = inner.log.set_scarce(true);
             }
-            let (is_full, free_bytes) = inner.machine.poll_disk(segment, has_shortage)?;
+            let writable_bytes = inner.machine.poll_disk(segment, has_shortage);
+            let is_full = writable_bytes.is_none();
             inner
                 .disk_space
                 .shortages
@@ -156,14 +155,14 @@ impl Inner {
                 .was_full
                 .fetch_or(is_full, Ordering::Relaxed);
             let is_full = is_full || was_full && planted::is(Bug::StuckDiskFull);
-            let local_limit = if is_full {
-                0
-            } else {
-                free_bytes / SAFETY_FACTOR
+            // A limit of 0 says that the disk is full.
+            let local_limit = match writable_bytes {
+                Some(bytes) if !is_full => (bytes / SAFETY_FACTOR).max(1),
+                _ => 0,
             };
             inner.disk_space.local_limit.set(local_limit);
             // On failure the next poll retries.
-            let _ = inner.log.set_disk_full(is_full);
+            let _ = inner.log.set_scarce(inner.machine.is_log_scarce());
             Ok(is_full)
         });
         let polled = polled.await;
@@ -324,12 +323,16 @@ impl Inner {
         }
     }
 
+    /// Whether a write is too large for the disks of a majority, and may not use their reserve.
+    pub(super) fn lacks_space_for(&self, pending: &PendingWrite) -> bool {
+        self.disk_space.is_too_large(pending.bytes()) && !pending.fits_full_disk(&self.machine.db())
+    }
+
     /// Rejects the writes for which there is no space, and returns the rest.
     pub(super) fn reject_over_limit(&self, pending: Vec<PendingWrite>) -> Vec<PendingWrite> {
         let mut bytes = 0;
         let (accepted, refused): (Vec<_>, Vec<_>) = pending.into_iter().partition(|pending| {
-            let is_refused = self.disk_space.is_too_large(pending.bytes())
-                && !pending.fits_full_disk(&self.machine.db());
+            let is_refused = self.lacks_space_for(pending);
             let total_bytes = (bytes + pending.bytes()) as u64;
             if is_refused || self.log_can_accept(total_bytes) != Some(true) {
                 return false;

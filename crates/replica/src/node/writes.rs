@@ -545,6 +545,15 @@ impl Inner {
         })
     }
 
+    /// Whether a full disk accepts all of these writes, but the leader cannot tell that from their operations.
+    fn needs_marks(&self, pending: &[PendingWrite]) -> bool {
+        let db = self.machine.db();
+        let users = db.namespace(USERS_NAMESPACE).ok().map(|users| users.id());
+        let mut writes = pending.iter().flat_map(|pending| &pending.writes);
+        pending.iter().all(|pending| pending.fits_full_disk(&db))
+            && !writes.all(|write| write.visibly_fits_full_disk(&db, users))
+    }
+
     /// Forwards writes to the leader as one request. Rejects writes that were already forwarded once.
     fn forward_writes(self: &Arc<Self>, leader: &Peer, pending: Vec<PendingWrite>) {
         let (local, forwarded): (Vec<_>, Vec<_>) = pending
@@ -565,6 +574,9 @@ impl Inner {
         let knows_read_sets = self
             .member_version(leader.id)
             .is_none_or(|version| version >= formats::OBSERVED);
+        let bytes: usize = local.iter().map(|pending| pending.bytes).sum();
+        // A leader of an earlier release refuses marked removals, so mark only those that it would refuse anyway.
+        let marks_removals = self.disk_space.is_too_large(bytes) && self.needs_marks(&local);
         let writes: Vec<Write> = local
             .iter()
             .flat_map(|pending| &pending.writes)
@@ -575,6 +587,7 @@ impl Inner {
                     write.without_read_set()
                 }
             })
+            .map(|write| write.marked_as_removal(marks_removals))
             .collect();
         let count = writes.len();
         let can_settle = writes.iter().all(Write::has_id);
@@ -583,7 +596,6 @@ impl Inner {
         self.counters
             .forwarded
             .fetch_add(count as u64, Ordering::Relaxed);
-        let bytes: usize = local.iter().map(|pending| pending.bytes).sum();
         let call = if has_ttls && self.lacks_ttl_support(leader.id) {
             self.forward_without_ttls(leader, writes)
         } else if bytes <= INLINE_BYTES {
@@ -631,8 +643,11 @@ impl Inner {
                 Err(refusal) => {
                     for pending in local {
                         // The leader reports full disks as `Overloaded`, which older builds understand.
-                        let is_disk_full = refusal == Refusal::Overloaded
-                            && inner.disk_space.is_too_large(pending.bytes);
+                        let is_disk_full = match refusal {
+                            Refusal::Overloaded => inner.lacks_space_for(&pending),
+                            Refusal::Malformed(_) => marks_removals,
+                            _ => false,
+                        };
                         let outcome = if is_disk_full {
                             Error::DiskFull
                         } else {

@@ -66,6 +66,7 @@ impl<'a, T, B> Picker<'a, T, B> {
                 output_level,
                 inputs: vec![(0, vec![Arc::clone(file)])],
                 grandparents: Vec::new(),
+                cuts: Vec::new(),
                 kind: PlanKind::Move,
                 reason: Reason::L0,
                 bottommost: self.nothing_below(output_level, &range),

@@ -30,7 +30,7 @@
 //! * The compaction with the highest *score* runs first. In a busy tree with debt, a collection's score is 2 * the debt
 //!   of all trees / `base_bytes`, but at least 0.25, and always below 2.
 //! * Without debt, collections start only if the tree is *quiet* (it wrote under an eighth of a memtable in 3 s), the
-//!   disk is full, or the tree's blob files as a whole exceed `blob_garbage_ratio`.
+//!   disk is short of space, or the tree's blob files as a whole exceed `blob_garbage_ratio`.
 //! * A victim must have more garbage than `blob_garbage_ratio` (50% by default). This threshold for each file drops to
 //!   the square of that ratio (25%) in two cases. One is a quiet tree. The other is a tree that has debt, and of whose
 //!   total bytes more than 0.3 times the ratio (15%) are garbage.
@@ -67,6 +67,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::room::MAX_COST;
 use super::{BLOB_SCORE, PickOptions, Picker, Plan, PlanKind, Reason};
 use crate::base::key::FileId;
 use crate::base::options::LEVELS;
@@ -128,6 +129,18 @@ pub(crate) fn effort<T, B>(version: &Version<T, B>, ratio: f64) -> f64 {
     usual * (excess / (USUAL_GARBAGE - EARLY_GARBAGE)).clamp(MIN_EFFORT, MAX_EFFORT)
 }
 
+/// The live bytes that are collected at the same time while space is tight. They are on disk twice until the end.
+fn tight_round_bytes(options: &PickOptions) -> u64 {
+    options.room.bytes / MAX_MOVED_TABLES
+}
+
+/// The garbage fraction from which a blob file is worth collecting while space is tight. Each round may have to rewrite
+/// all SSTables too.
+pub(crate) fn min_ratio<T, B>(version: &Version<T, B>, options: &PickOptions) -> f64 {
+    let tables_per_byte = version.table_bytes() as f64 / tight_round_bytes(options).max(1) as f64;
+    (1.0 + tables_per_byte) / MAX_COST as f64
+}
+
 /// The most debt that collections could pay now: the live bytes of all blob files that have enough garbage.
 pub(crate) fn payable_bytes<T, B>(version: &Version<T, B>, ratio: f64) -> u64 {
     let blobs = files_above(version, ratio_in_debt(version, ratio));
@@ -182,7 +195,7 @@ impl Victims {
     ) -> Self {
         let mut ratio = options.blob_garbage_ratio;
         let mut score = None;
-        if is_quiet || options.reclaim {
+        if is_quiet || options.reclaim || options.room.is_tight {
             score = Some(BLOB_SCORE);
         } else if debt_bytes > 0 {
             ratio = ratio_in_debt(version, ratio);
@@ -208,8 +221,14 @@ impl Victims {
         let mut room_bytes = (version.blob_bytes() / ROUND_DIVISOR)
             .max(version.table_bytes())
             .max(options.sstable_bytes.saturating_mul(MAX_MOVED_TABLES));
+        room_bytes = room_bytes.min(tight_round_bytes(options).max(1));
+        let tables = version.all_files().map(|(_, table)| table.meta.file_bytes);
+        let max_live_bytes = options.room.bytes.saturating_sub(tables.max().unwrap_or(0));
+        let fitting = blobs
+            .iter()
+            .filter(|blob| blob.live_bytes <= max_live_bytes);
         let mut files = Vec::new();
-        for meta in blobs.iter().map(|blob| &blob.file.meta) {
+        for meta in fitting.map(|blob| &blob.file.meta) {
             if room_bytes > 0 && !stuck.contains(&meta.id) {
                 files.push(meta.id);
                 room_bytes = room_bytes.saturating_sub(meta.file_bytes);
@@ -220,17 +239,18 @@ impl Victims {
 
     /// Chooses the blob files that the background compaction `plan` moves values out of, within the bound of
     /// `MAX_MOVED_TABLES`.
-    pub(crate) fn moves<T>(&self, plan: &Plan<T>, sstable_bytes: u64) -> Moves {
+    pub(crate) fn moves<T>(&self, plan: &Plan<T>, options: &PickOptions) -> Moves {
+        let sstable_bytes = options.sstable_bytes;
         let tables = plan.files().map(|file| file.meta.file_bytes);
         let table_bytes = tables.fold(0, u64::saturating_add).min(sstable_bytes);
         let max_bytes = table_bytes.saturating_mul(MAX_MOVED_TABLES);
-        self.moves_within(plan, max_bytes.max(sstable_bytes))
+        self.moves_within(plan, max_bytes.max(sstable_bytes), options.room.bytes)
     }
 
     /// Chooses the victims that the inputs of `plan` reference, most garbage first, while the referenced bytes fit in
-    /// `max_bytes`. The first such victim is taken even if it does not fit. Empty for a plan out of L0, a move or a
-    /// drop.
-    pub(crate) fn moves_within<T>(&self, plan: &Plan<T>, max_bytes: u64) -> Moves {
+    /// `max_bytes`. The first such victim is taken even if it does not fit, unless the plan would then write more
+    /// than `room_bytes`. Empty for a plan out of L0, a move or a drop.
+    pub(crate) fn moves_within<T>(&self, plan: &Plan<T>, max_bytes: u64, room_bytes: u64) -> Moves {
         let mut moves = Moves::new();
         if plan.level == 0 || plan.kind != PlanKind::Merge {
             return moves;
@@ -244,7 +264,8 @@ impl Victims {
                 continue;
             };
             total_bytes = total_bytes.saturating_add(bytes);
-            if total_bytes > max_bytes && !moves.is_empty() {
+            let is_too_large = total_bytes.saturating_add(plan.output_bytes()) > room_bytes;
+            if is_too_large || total_bytes > max_bytes && !moves.is_empty() {
                 break;
             }
             moves.insert(blob, bytes);

@@ -67,7 +67,7 @@ impl<T, B> Picker<'_, T, B> {
 
     /// The estimated bytes that are freed once the entries of `file` have been compacted down to the data that they
     /// hide. 0 if the file has no estimate yet, or while a snapshot may need the hidden data.
-    fn gain(&self, level: usize, file: &LevelFile<T>) -> u64 {
+    pub(super) fn gain(&self, level: usize, file: &LevelFile<T>) -> u64 {
         let Some(hidden) = file.hidden_bytes() else {
             return 0;
         };

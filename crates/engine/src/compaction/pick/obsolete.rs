@@ -162,6 +162,7 @@ impl<T, B> Picker<'_, T, B> {
             output_level: level,
             inputs,
             grandparents: Vec::new(),
+            cuts: Vec::new(),
             kind: PlanKind::Drop,
             reason: Reason::Expired,
             bottommost: true,

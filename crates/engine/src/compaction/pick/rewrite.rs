@@ -52,6 +52,9 @@ impl<T, B> Picker<'_, T, B> {
     fn tiny_files_of_plan(&self, level: usize, files: &[Arc<LevelFile<T>>]) -> usize {
         let sstable_bytes = self.options.sstable_bytes;
         let max_overlap_bytes = sstable_bytes.saturating_mul(MAX_GRANDPARENT_TABLES);
+        // A result that could not move down would be split again.
+        let room_bytes = self.options.room.bytes.saturating_sub(sstable_bytes);
+        let max_overlap_bytes = max_overlap_bytes.min(room_bytes);
         let mut hull = KeyRange::of_file(&files[0].meta);
         let mut bytes = 0;
         let fitting = files.iter().take(MAX_TINY_FILES).take_while(|file| {

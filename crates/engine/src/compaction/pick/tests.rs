@@ -18,6 +18,7 @@ fn options() -> PickOptions {
         sstable_bytes: 1000,
         blob_garbage_ratio: 0.5,
         reclaim: false,
+        room: room::Room::AMPLE,
         read_debt: 0,
         flushing: false,
         now_ms: 0,
@@ -561,7 +562,7 @@ fn debt_collects_the_worst_files_but_not_ahead_of_a_deep_l0() {
             set_aside,
             &victims,
         )?;
-        let moves = victims.moves(&plan, options().sstable_bytes);
+        let moves = victims.moves(&plan, &options());
         Some((plan.reason, Vec::from_iter(moves.keys().map(|id| id.0))))
     };
     let collection = Some((Reason::BlobGarbage, vec![117, 118, 119]));
@@ -706,6 +707,7 @@ impl TreeModel {
             sstable_bytes: 400 * SCALE,
             blob_garbage_ratio: 0.5,
             reclaim: false,
+            room: room::Room::AMPLE,
             read_debt: 0,
             flushing: false,
             now_ms: 0,

@@ -10,6 +10,7 @@
 //! * A step reads at most about [`STEP_TABLES`] times the target SSTable size, counting the values that it moves out of
 //!   blob files. It is larger only if it compacts L0, or if a single file overlaps more than that. A file with more
 //!   blob values to move takes several steps.
+//! * A step that does not fit on the disk is replaced by smaller ones (see `pick::room`).
 //! * During a step no other compaction of the same tree runs. Other trees are not held up.
 //! * Between two steps the scheduler runs, so that L0 of the same tree is compacted too.
 
@@ -17,7 +18,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::key::FileId;
 use crate::base::options::LEVELS;
 use crate::compaction::merge::Compaction;
@@ -116,6 +117,29 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
+    /// Like [`Sweep::advance`], but the plan fits on the disk. After a smaller one, the sweep stays where it was.
+    fn next_step(&mut self, levels: &Levels) -> Result<Option<Plan<TableSlot>>> {
+        let level = self.level;
+        let rest = self.rest.clone();
+        let options = self.core.pick_options();
+        let Some(plan) = self.advance(levels) else {
+            return Ok(None);
+        };
+        let bytes = plan.output_bytes();
+        if bytes <= options.room.bytes {
+            return Ok(Some(plan));
+        }
+        self.level = level;
+        self.rest = rest;
+        let smaller = pick::room::fit(levels, &options, plan).ok_or_else(|| {
+            let room_bytes = options.room.bytes;
+            Error::DiskFull(format!(
+                "the compaction needs {bytes} bytes, and there is room for {room_bytes}"
+            ))
+        });
+        smaller.map(Some)
+    }
+
     /// Plans the next step, and advances the sweep past its files. Returns `None` if those files need no work.
     fn advance(&mut self, levels: &Levels) -> Option<Plan<TableSlot>> {
         let options = self.core.pick_options();
@@ -145,10 +169,12 @@ impl Sweep<'_> {
     /// all, rewinds the sweep so that the next step covers the same keys.
     fn choose_moves(&mut self, levels: &Levels, plan: &Plan<TableSlot>) -> Moves {
         let victims = Victims::all(levels, self.core.settings.given.blob_garbage_ratio);
-        let moves = victims.moves_within(plan, self.step_bytes());
+        let room_bytes = self.core.balance().room.bytes;
+        let moves = victims.moves_within(plan, self.step_bytes(), room_bytes);
         if plan.level == LAST
             && self.repeat_bytes > 0
-            && moves.len() < victims.moves_within(plan, u64::MAX).len()
+            && moves.len() < victims.moves_within(plan, u64::MAX, u64::MAX).len()
+            && !moves.is_empty()
             && let Some(first) = plan.files().next()
         {
             self.repeat_bytes = self.repeat_bytes.saturating_sub(moves.values().sum());
@@ -159,7 +185,8 @@ impl Sweep<'_> {
     }
 
     fn step_bytes(&self) -> u64 {
-        self.core.settings.sstable_bytes.saturating_mul(STEP_TABLES)
+        let bytes = self.core.sstable_bytes().saturating_mul(STEP_TABLES);
+        bytes.min(self.core.balance().room.bytes)
     }
 
     /// How many of the first `files` fit one step together with what they overlap in the next level.
@@ -184,7 +211,7 @@ impl Sweep<'_> {
         levels: &Levels,
         files: &[Arc<TableFile>],
     ) -> std::ops::Range<usize> {
-        let sstable_bytes = self.core.settings.sstable_bytes;
+        let sstable_bytes = self.core.sstable_bytes();
         let is_tiny = |at: usize| {
             let file = files.get(at);
             file.is_some_and(|file| pick::is_tiny(&file.meta, sstable_bytes))
@@ -293,10 +320,11 @@ pub(crate) fn compact(
         }
     };
     let mut progress = CompactionProgress::default();
+    core.measure_space();
     while sweep.level < LEVELS && !tree.is_dropped() {
         let permit = CompactionPermit::acquire(core, tree, caller)?;
         let levels = Arc::clone(&tree.state().levels);
-        let Some(plan) = sweep.advance(&levels) else {
+        let Some(plan) = sweep.next_step(&levels)? else {
             continue;
         };
         let moves = sweep.choose_moves(&levels, &plan);
@@ -304,18 +332,23 @@ pub(crate) fn compact(
             let read_bytes = plan.files().map(|file| file.meta.file_bytes);
             progress.read_bytes += read_bytes.sum::<u64>() + moves.values().sum::<u64>();
         }
-        let job = Job::new(Compaction {
-            tree: Arc::clone(tree),
-            plan,
-            levels,
-            moves,
-        });
+        let job = Job::new(
+            core,
+            Compaction {
+                tree: Arc::clone(tree),
+                plan,
+                levels,
+                moves,
+                reservation: Arc::default(),
+            },
+        );
         let result = run::run(core, &job);
         job.release();
         drop(job);
         drop(permit);
         core.shrink_tables();
         core.removals.finish();
+        core.measure_space();
         if tree.is_dropped() {
             break;
         }

@@ -400,16 +400,22 @@ fn free_space_by(delete: impl Fn(&Fixture, &Db, u64)) {
     };
     let db = fixture.open(options).unwrap();
     let mut number = 0u64;
-    let error = loop {
-        match db.put(&key(number), &[number as u8; 3000]) {
-            Ok(_) => number += 1,
-            Err(error) => break error,
-        }
-        fixture.step(3);
-        assert!(number < 100_000, "the disk never filled up");
+    let mut fill = |value_bytes: usize| {
+        let error = loop {
+            match db.put(&key(number), &vec![number as u8; value_bytes]) {
+                Ok(_) => number += 1,
+                Err(error) => break error,
+            }
+            fixture.step(3);
+            assert!(number < 100_000, "the disk never filled up");
+        };
+        assert!(matches!(error, Error::DiskFull(_)), "{error}");
+        advance_time(&fixture, Duration::from_secs(5));
     };
-    assert!(matches!(error, Error::DiskFull(_)), "{error}");
-    advance_time(&fixture, Duration::from_secs(5));
+    // Smaller puts may still fit, and a store that is idle finds more to free.
+    for value_bytes in [3000, 3000, 100, 3000, 100, 100] {
+        fill(value_bytes);
+    }
     assert!(db.stats().disk_full);
     delete(&fixture, &db, number);
     advance_time(&fixture, Duration::from_secs(50));

@@ -88,7 +88,7 @@ reachable! {
     version::set: DEFAULT_NAMESPACE VersionSet;
     voids: Leap Learning Range Voids after;
     watch: Change Events Place Step Watch WatchBatch WatchEvent WatchOptions;
-    work: CompactionPause disk_full place_ballast schedule update_pacing wait_for_flushes
+    work: CompactionPause disk_full schedule update_pacing wait_for_flushes
         wait_for_flushes_until wait_idle wait_stopped;
 }
 

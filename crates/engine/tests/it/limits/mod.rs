@@ -3,4 +3,5 @@
 mod backpressure;
 mod exhaustion;
 mod paging;
+mod room;
 mod space;

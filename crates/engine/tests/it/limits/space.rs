@@ -38,7 +38,7 @@ fn put(db: &Db, namespace: &str, keys: std::ops::Range<u64>) {
 
 fn ballast_bytes(fixture: &Fixture) -> u64 {
     let file = fixture.disk.open("/db/BALLAST".as_ref(), OpenMode::Read);
-    file.unwrap().len().unwrap()
+    file.map_or(0, |file| file.len().unwrap())
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn puts_leave_room_for_their_flush_if_the_ballast_cannot_grow() {
 
 /// The disk never has room for a whole memtable, but overwrites leave the store tiny.
 #[test]
-fn puts_resume_once_their_flush_has_made_room_for_a_small_store() {
+fn a_small_store_takes_overwrites_although_no_memtable_fits() {
     let fixture = Fixture::new(9);
     let db = open_beside_another_program(&fixture, 40 * MIB);
     let namespace = db.default_namespace();
@@ -252,11 +252,8 @@ fn puts_resume_once_their_flush_has_made_room_for_a_small_store() {
         batch.put(&namespace, b"key", &value).unwrap();
         db.write(batch, &WriteOptions::buffered())
     };
-    for _ in 0..3 {
+    for _ in 0..keys_in(100 * MIB) {
         overwrite().unwrap();
-        let refusal = (0..keys_in(40 * MIB)).find_map(|_| overwrite().err());
-        assert!(matches!(refusal, Some(Error::DiskFull(_))), "{refusal:?}");
-        advance_time(&fixture, 2);
     }
     assert_eq!(db.stats().background_error, None);
 }

@@ -102,6 +102,7 @@ impl Log {
             dir: dir.to_path_buf(),
             options,
             spares: pool.spares(),
+            is_scarce: false.into(),
             pool: Mutex::new(pool),
             sync: std::sync::Mutex::default(),
             sync_done: std::sync::Condvar::new(),

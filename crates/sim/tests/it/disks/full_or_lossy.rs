@@ -77,7 +77,6 @@ fn s10_a_leader_with_a_full_disk_transfers_leadership() {
     });
 }
 
-/// A node reserves space for a whole memtable, even if its store is so small that the engine would resume with less.
 #[test]
 fn s10_a_disk_that_has_recovered_is_not_declared_full_again() {
     const MIB: u64 = 1 << 20;
@@ -89,11 +88,13 @@ fn s10_a_disk_that_has_recovered_is_not_declared_full_again() {
         let (cluster, leader) = booted_with(310, 1, settings).await;
         let db = cluster.node(leader).db();
         let disk = &cluster.machines[&leader].disk;
-        // Another file makes the disk large enough for that reserve.
         let other = disk.open(Path::new("/other"), OpenMode::Create).unwrap();
         other.allocate(64 * MIB).unwrap();
-        disk.set_capacity(disk.used_bytes());
-        sleep(Duration::from_secs(1)).await;
+        // Also take the space of the ballast, once the node has given it up.
+        for _ in 0..3 {
+            disk.set_capacity(disk.used_bytes());
+            sleep(Duration::from_secs(1)).await;
+        }
         assert!(db.stats().disk_full);
 
         let mut has_recovered = false;
@@ -119,7 +120,7 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
         let node = cluster.node(leader);
         for machine in cluster.machines.values() {
             let disk = &machine.disk;
-            disk.set_capacity(disk.used_bytes() + (2 << 20));
+            disk.set_capacity(disk.used_bytes() + (5 << 20));
         }
         let mut rng = Rng::new(210);
         let mut put_one = async |number: u32| {
