@@ -630,7 +630,7 @@ impl Session {
     /// Rejects commands that add data while the store exceeds `maxmemory`.
     #[cold]
     fn check_maxmemory(&mut self, command: &Command) -> CommandResult {
-        let adds = |command: &Command| command.is("denyoom");
+        let adds = |command: &Command| command.flags.adds_data;
         let Some(queue) = &mut self.multi.queue else {
             return if adds(command) {
                 Err(OUT_OF_MEMORY)

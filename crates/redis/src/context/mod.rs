@@ -73,6 +73,8 @@ pub struct Context {
     reply_with_version: bool,
     /// Whether the job has found in this attempt that the store has never had an index.
     pub(crate) lacks_indexes: bool,
+    /// Whether the current step of a job has run a command that may add data.
+    pub(crate) adds_data: bool,
     /// Whether the command runs on the keys of several shards, without a cross-shard transaction.
     pub is_spread: bool,
 }
@@ -110,6 +112,7 @@ impl Context {
             has_blocked: false,
             reply_with_version: false,
             lacks_indexes: false,
+            adds_data: false,
             is_spread: false,
         }
     }
@@ -199,6 +202,7 @@ impl Context {
         let reply_at = self.out.bytes.len();
         let counted = (self.lookups.hits, self.lookups.misses);
         if command.flags.writes {
+            self.adds_data |= command.flags.adds_data;
             self.lookups.skip_command();
         } else {
             let last = args.get(args.len().saturating_sub(1));

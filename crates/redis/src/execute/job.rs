@@ -9,6 +9,7 @@ use firn_api::code::Code;
 use firn_engine::{Commit, SeqNo};
 use firn_kv::batch::Found;
 use firn_kv::batch::run::Applied;
+use firn_replica::full_disk::RESULT_BYTES_PER_DELETE;
 use firn_replica::planted::{self, Bug};
 use firn_store::access::Caller;
 use firn_store::backend::ScopedNamespace;
@@ -81,6 +82,8 @@ struct Run {
     is_overdue: bool,
     /// Whether the job has added writes that its client did not ask for, such as deletes of expired fields.
     has_upkeep: bool,
+    /// Whether a step has written something without running a command that adds data.
+    has_removed: bool,
     /// Whether the result may be returned without validating the reads, as for a script that has timed out.
     is_final: bool,
     /// The end of the last step, on the monotonic clock.
@@ -170,7 +173,7 @@ impl CommandJob {
                     .commands()
                     .get(0)
                     .0
-                    .is_some_and(|command| command.is("denyoom"))
+                    .is_some_and(|command| command.flags.adds_data)
             };
             self.users_generation != redis.store.access().generation()
                 || redis.kv.is_full() && adds_data()
@@ -724,11 +727,18 @@ impl Job for CommandJob {
         if let Some(supervisor) = &self.context.scripts.supervisor {
             supervisor.set_retrying(txn.conflicts > 0);
         }
+        let earlier_writes = txn.batch.len();
         self.context.enter(txn);
+        // A key/value batch runs no command. A full disk judges it by its operations.
+        self.context.adds_data = self.request.batch().is_some();
         let before = self.context.out.bytes.len();
         let step = self.step_in_context(is_first);
         self.run.has_upkeep |= self.context.txn.has_upkeep;
         self.context.txn.give_back(txn);
+        if !self.context.adds_data && txn.batch.len() > earlier_writes {
+            txn.removals += txn.batch.len() - earlier_writes;
+            self.run.has_removed = true;
+        }
         txn.result_bytes += self.context.out.bytes.len().saturating_sub(before);
         txn.result_bytes += self.run.found_bytes;
         step
@@ -740,15 +750,21 @@ impl Job for CommandJob {
         }
         // The stored reply must directly follow the job's writes in the batch, because their versions are derived from
         // its own.
+        let earlier_writes = txn.batch.len();
+        let earlier_bytes = txn.batch.encoded_len();
         self.store_reply(txn)?;
-        if !self.run.stores_result {
-            return Ok(());
+        if self.run.stores_result {
+            let mut answer = self.take_answer();
+            if let Some(row) = &self.result_row {
+                row.store(txn, &mut answer, &self.run.reported, self.context.time_ms())?;
+            }
+            self.run.answer = Some(answer);
         }
-        let mut answer = self.take_answer();
-        if let Some(row) = &self.result_row {
-            row.store(txn, &mut answer, &self.run.reported, self.context.time_ms())?;
+        // A result alone is no removal, or else clients that only poll would use up the reserve of a full disk.
+        let is_small = txn.batch.encoded_len() - earlier_bytes <= RESULT_BYTES_PER_DELETE;
+        if self.run.has_removed && is_small {
+            txn.removals += txn.batch.len() - earlier_writes;
         }
-        self.run.answer = Some(answer);
         Ok(())
     }
 

@@ -115,7 +115,7 @@ impl CommandRequest {
             .filter_map(|(command, _)| command);
         // `FIRN.IMPORT` is exempt, so that a following import does not fall behind its source. The importer checks for
         // space itself.
-        if commands.any(|command| command.is("denyoom") && command.name != "firn.import") {
+        if commands.any(|command| command.flags.adds_data && command.name != "firn.import") {
             redis.kv.require_room()?;
         }
         Ok(())

@@ -213,7 +213,7 @@ fn may_run(s: &Context, command: &DataCommand, args: Args<'_>, allowed: Allowed)
         WRONG_ARITY
     } else if command.flags.writes && !allowed.write {
         READ_ONLY
-    } else if !allowed.grow && command.is("denyoom") {
+    } else if !allowed.grow && command.flags.adds_data {
         OUT_OF_MEMORY
     } else if !command.is_allowed_to(s.caller()) {
         no_permission(s.caller(), command.name)

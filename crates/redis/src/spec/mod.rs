@@ -110,6 +110,8 @@ pub struct Flags {
     pub text: &'static str,
     /// `write`: the command may modify data.
     pub writes: bool,
+    /// `denyoom`: the command may add data, so a full store refuses it.
+    pub adds_data: bool,
     /// `no_auth`: the command needs no authentication.
     pub is_open: bool,
     /// `blocking`: the command may block until data arrives.
@@ -124,6 +126,7 @@ impl Flags {
         Self {
             text,
             writes: has_word(text.as_bytes(), b"write"),
+            adds_data: has_word(text.as_bytes(), b"denyoom"),
             is_open: has_word(text.as_bytes(), b"no_auth"),
             blocks: has_word(text.as_bytes(), b"blocking"),
             is_fast: has_word(text.as_bytes(), b"fast"),

@@ -161,6 +161,9 @@ impl Attempt {
             self.wake(waiters, clock)?;
         }
         self.txn.require_scans();
+        if self.txn.removals == self.txn.batch.len() {
+            self.txn.batch.0.count_as_deletes();
+        }
         Ok(())
     }
 

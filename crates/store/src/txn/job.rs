@@ -49,6 +49,9 @@ pub struct Txn {
     pub needs_fresh_state: bool,
     /// Set by a step that has made a write for which no client has asked.
     pub has_upkeep: bool,
+    /// How many writes of the batch come from commands that only remove data. Such a command may put too: a pop stores
+    /// the new length of its list. A full disk accepts the batch if it has no other writes.
+    pub removals: usize,
     /// Whether steps may make writes for which no client has asked, such as deleting expired data.
     pub upkeep: Upkeep,
     /// The size of the results that the steps hold, in bytes.
@@ -76,6 +79,7 @@ impl Txn {
         self.recheck.clear();
         self.needs_fresh_state = false;
         self.has_upkeep = false;
+        self.removals = 0;
         self.result_bytes = 0;
     }
 

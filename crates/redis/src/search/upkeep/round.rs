@@ -124,6 +124,10 @@ impl<'a> Round<'a> {
         batch.require(&self.entries, LAST_BATCH, unchanged(self.inputs.last_batch))?;
         batch.put(&self.entries, LAST_BATCH, &[], None)?;
         let store = &self.redis.store;
+        if coverage.is_some() {
+            // This only changes which indexes exist. A full disk needs it to free the rows of a dropped one.
+            batch.0.count_as_deletes();
+        }
         let ticket = match coverage {
             Some(coverage) => store.backend.submit_coverage(&mut batch, coverage),
             None => store.submit(&mut batch, Durability::Buffered),

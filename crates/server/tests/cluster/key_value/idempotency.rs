@@ -290,6 +290,27 @@ const DELETES: [(&str, &str, &str, &str); 10] = [
     ("POST", "/v1/command", r#"["FLUSHDB"]"#, "last"),
 ];
 
+/// Commands that create data, and ones that remove from it but have to store what is left.
+const REMOVALS: [(&str, &str); 10] = [
+    ("RPUSH list a b c d", "LPOP list"),
+    ("RPUSH list e", "LTRIM list 0 1"),
+    ("HSET fields a 1 b 2", "HDEL fields a"),
+    ("SADD set a b", "SREM set a"),
+    ("ZADD scores 1 a 2 b", "ZPOPMIN scores"),
+    ("XADD stream 1-0 f v", "XDEL stream 1-0"),
+    ("XADD stream 2-0 f v", "XTRIM stream MAXLEN 0"),
+    ("SET session v", "EXPIRE session 100"),
+    (
+        "FT.CREATE first PREFIX 1 doc: SCHEMA f TEXT",
+        "FT.DROPINDEX first",
+    ),
+    ("FT.CREATE second SCHEMA f TEXT", "HDEL fields b"),
+];
+
+fn words_of(line: &str) -> serde_json::Value {
+    line.split(' ').collect()
+}
+
 async fn check_deletes_on_full_disk(node: Node<'_>, fill_disk: &dyn Fn()) {
     let command = async |headers: &[(&str, &str)], words: serde_json::Value| {
         node.send("POST", "/v1/command", headers, &words.to_string())
@@ -303,6 +324,10 @@ async fn check_deletes_on_full_disk(node: Node<'_>, fill_disk: &dyn Fn()) {
         json!(["SET", "large", large]),
     ]);
     assert_eq!(command(&[(KEY, "fill")], json!(writes)).await.status, 200);
+    for (create, _) in REMOVALS {
+        let reply = command(&[], words_of(create)).await;
+        assert_eq!(reply.status, 200, "{create}: {}", reply.text());
+    }
     eventually("the disk is full", async || {
         fill_disk();
         node.send("PUT", "/v1/keys/n", &[], "v").await.status == 507
@@ -317,6 +342,11 @@ async fn check_deletes_on_full_disk(node: Node<'_>, fill_disk: &dyn Fn()) {
     for words in [json!(["DEL", "large"]), json!(["DEL", "absent"])] {
         let reply = command(&[], words).await;
         assert_eq!(reply.status, 200, "{}", reply.text());
+    }
+    for (_, remove) in REMOVALS {
+        fill_disk();
+        let reply = command(&[], words_of(remove)).await;
+        assert_eq!(reply.status, 200, "{remove}: {}", reply.text());
     }
     for (method, target, body, key) in DELETES {
         fill_disk();

@@ -351,10 +351,9 @@ async fn the_fields_of_a_reserved_hash_wait_and_so_do_their_readers() {
     server.stop().await;
 }
 
-/// A read that cannot delete a field must not call it gone while a renewal may still commit.
+/// A read deletes an expired field, which also stores the rest of its hash.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_field_expires_late_on_a_full_disk() {
-    const RETRY_LIMIT_MS: u64 = 30_000;
+async fn a_field_expires_on_a_full_disk() {
     let mut env = Env::os(2);
     let disk = FaultFs::new(env.fs, 1);
     env.fs = Arc::new(disk.clone());
@@ -366,11 +365,6 @@ async fn a_field_expires_late_on_a_full_disk() {
     assert!(db.flush().is_err());
     firn_testkit::wait::eventually("a full disk", async || db.stats().disk_full).await;
     clock.advance(10);
-    assert_eq!(client.line("HGET h f").await, bulk("v"));
-    assert_eq!(client.line("HGETALL h").await.items().len(), 4);
-    let ttl = client.line("HPTTL h FIELDS 1 f").await;
-    assert_eq!(ttl.items(), [Reply::Int(1)]);
-    clock.advance(RETRY_LIMIT_MS);
     assert_eq!(client.line("HGET h f").await, Reply::Null);
     assert_eq!(client.line("HGETALL h").await.items().len(), 2);
     disk.clear_rules();

@@ -220,7 +220,7 @@ impl Waiters {
             }
             // The front end must check the command again if users have changed, or the store has become full.
             let is_refusable = users != self.store.access().generation()
-                || self.redis.kv.is_full() && command.is("denyoom");
+                || self.redis.kv.is_full() && command.flags.adds_data;
             if has_blocked && is_refusable {
                 break;
             }

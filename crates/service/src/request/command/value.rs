@@ -161,7 +161,7 @@ impl Service {
         let adds_data = request
             .commands()
             .commands()
-            .any(|(command, _)| command.is_some_and(|it| it.is("denyoom")));
+            .any(|(command, _)| command.is_some_and(|it| it.flags.adds_data));
         let explain = |error| {
             if adds_data {
                 error
