@@ -17,7 +17,8 @@
 //!
 //! A log that is within its budget is shortened too, once it has been *idle*: it has hardly grown for the changefeed's
 //! age. The node then takes snapshots until they cover the log, and retains only a small part of the budget behind
-//! them. Watches still keep their entries, and a leader keeps those of all followers, also of one that is down.
+//! them. Watches still keep their entries, and so do all members, also one that is down. A follower keeps those too,
+//! because it may become the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,6 +59,8 @@ pub(crate) struct LogRetention {
     kept_entries: Option<u64>,
     /// The first entry that watches may need.
     pub(crate) watched_from: Option<u64>,
+    /// The last entry that all other members are known to have. A leader goes by their progress instead.
+    pub(crate) known_to_all: Option<u64>,
     /// The next snapshot is allowed once the log's count of appended bytes reaches this value.
     next_snapshot_at: u64,
     followers: BTreeMap<NodeId, Progress>,
@@ -80,6 +83,7 @@ impl LogRetention {
             bytes,
             kept_entries,
             watched_from: None,
+            known_to_all: None,
             next_snapshot_at: 0,
             followers: BTreeMap::new(),
             idle: IdleSpan::default(),
@@ -115,7 +119,8 @@ impl LogRetention {
         self.is_idle_and_long(log) && Some(snapshot) < self.idle.last_index
     }
 
-    fn is_idle_and_long(&self, log: &LogStats) -> bool {
+    /// Whether the log is to be shortened although it is within its budget.
+    pub(crate) fn is_idle_and_long(&self, log: &LogStats) -> bool {
         let is_long = log.segments > 1 && log.used_bytes > self.bytes / IDLE_DIVISOR;
         is_long && self.idle.last_index.is_some() && self.kept_entries.is_none()
     }
@@ -187,9 +192,8 @@ impl LogRetention {
             }
             // Keep the entries of all followers, even those that are down. Sending one a snapshot later would cost more
             // than the space saves.
-            for follower in self.followers.values() {
-                upto = upto.min(follower.matched);
-            }
+            let matched = self.followers.values().map(|follower| follower.matched);
+            upto = matched.chain(self.known_to_all).fold(upto, u64::min);
         }
         if let (None, Some(first)) = (self.kept_entries, self.watched_from) {
             upto = upto.min(first.saturating_sub(1));

@@ -82,7 +82,7 @@ pub struct Settings {
     pub segment_bytes: u64,
     /// Log size in bytes that triggers a snapshot.
     pub log_bytes: u64,
-    /// Number of log entries retained although a snapshot covers them.
+    /// Entries retained behind the snapshot. With 0, a node decides as a server does.
     pub kept_entries: u64,
     /// Size in bytes of the in-memory cache of recent entries.
     pub log_cache_bytes: usize,
@@ -335,7 +335,7 @@ impl Cluster {
             },
             timing: settings.timing,
             log_bytes: settings.log_bytes,
-            kept_entries: Some(settings.kept_entries),
+            kept_entries: Some(settings.kept_entries).filter(|&entries| entries > 0),
             request_timeout: settings.request_timeout,
             queue_bytes: settings.queue_bytes,
             comparison_interval: settings.comparison_interval,

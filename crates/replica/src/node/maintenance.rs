@@ -9,10 +9,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::change_index::Trimmed;
 use crate::log_retention::LogRetention;
+use crate::message::{Request, Response};
 use crate::node::monitoring::{MAINTENANCE, SNAPSHOT_SEND};
 use crate::node::{Inner, MAINTENANCE_INTERVAL, NO_TERM};
 use crate::raft::learners::Learners;
 use crate::raft::net::{RecoveredPeers, SnapshotTransfers};
+use crate::replicator::{Role, Status};
 use crate::task_report::TaskEvent;
 
 /// A leader without a quorum alternates between sending and staying silent for this many rounds each. A round is half
@@ -114,6 +116,20 @@ fn trim_change_index(inner: &Inner) -> Trimmed {
     trimmed
 }
 
+/// Asks the other members for their last committed entry, and returns the lowest index. It is 0 if one does not answer.
+async fn last_index_of_all(inner: &Inner, status: &Status) -> u64 {
+    let mut lowest = u64::MAX;
+    for &id in status.membership.nodes.keys().filter(|id| **id != inner.id) {
+        let answer = inner.ask_member(id, Request::LogSample(Vec::new())).await;
+        let Some(Response::LogSample(sample)) = answer else {
+            return 0;
+        };
+        let committed = sample.committed.iter().map(|id| id.index);
+        lowest = lowest.min(committed.max().unwrap_or(0));
+    }
+    lowest
+}
+
 /// Maintenance task: keeps the log within its budget and completes interrupted membership changes.
 pub(super) async fn run_maintenance(
     inner: Arc<Inner>,
@@ -183,6 +199,13 @@ pub(super) async fn run_maintenance(
         }
         let purged = inner.log.bounds().0.map_or(0, |id| id.index);
         let status = inner.status();
+        retention.known_to_all = if status.role == Role::Leader {
+            None
+        } else if is_idle_round && retention.is_idle_and_long(&log) {
+            Some(last_index_of_all(&inner, &status).await)
+        } else {
+            Some(0)
+        };
         let mut progress = status.progress;
         if is_full {
             // A learner must not keep a full disk from recovering.

@@ -117,6 +117,40 @@ fn log_sizes(cluster: &Cluster) -> Vec<(NodeId, u64)> {
     machines.map(|(&id, m)| (id, size(&m.disk))).collect()
 }
 
+/// A follower may become the leader, and then needs those entries to spare the absent member a snapshot.
+#[test]
+fn an_idle_log_is_shortened_only_once_every_member_has_it() {
+    const IDLE_TIME: Duration = Duration::from_secs(700);
+    simulate(async {
+        let settings = Settings {
+            kept_entries: 0,
+            log_bytes: 4 << 20,
+            ..Settings::default()
+        };
+        let (mut cluster, leader) = booted_with(43, 3, settings).await;
+        let absent = follower_of(&cluster, leader);
+        cluster.kill(absent, None);
+        let first = cluster.node(leader).propose(put(b"k", b"v", None)).await;
+        let first_index = first.unwrap().id.index;
+        for number in 0..100_u8 {
+            let write = put(&[number], &[number; 10_000], None);
+            cluster.node(leader).propose(write).await.unwrap();
+        }
+        let purged = |cluster: &Cluster| {
+            let statuses = cluster.statuses().into_iter();
+            Vec::from_iter(statuses.map(|status| status.purged.map_or(0, |id| id.index)))
+        };
+        sleep(IDLE_TIME).await;
+        let kept = purged(&cluster);
+        assert!(kept.iter().all(|&index| index < first_index), "{kept:?}");
+        cluster.start(absent).await.unwrap();
+        sleep(IDLE_TIME).await;
+        let kept = purged(&cluster);
+        assert!(kept.iter().all(|&index| index > first_index), "{kept:?}");
+        cluster.settle().await.unwrap();
+    });
+}
+
 /// Entries retained for briefly absent followers do not push the log past its size limit.
 #[test]
 fn the_log_is_bounded_with_large_entries() {
