@@ -61,8 +61,6 @@ use crate::types::{LogId, Vote};
 
 /// How long received files are kept after the last message of a transfer.
 pub const INCOMING_TTL: Duration = Duration::from_secs(600);
-/// Bytes that a transfer must leave free on the receiver's disk.
-pub const RESERVE_BYTES: u64 = 64 << 20;
 /// Bytes hashed per background job, so that other jobs can run in between.
 const HASH_BYTES: usize = 1 << 20;
 /// Maximum offers per transfer attempt. Raft starts the next attempt.
@@ -422,6 +420,8 @@ struct ReceiverState {
 pub(crate) struct SnapshotReceiver {
     env: Env,
     dir: PathBuf,
+    /// The space that a transfer must leave for the Raft log.
+    reserve_bytes: u64,
     state: Mutex<ReceiverState>,
 }
 
@@ -473,10 +473,11 @@ fn check_offer(files: &[SnapshotFile]) -> std::result::Result<(), Refusal> {
 }
 
 impl SnapshotReceiver {
-    pub(crate) fn new(env: Env, dir: PathBuf) -> Self {
+    pub(crate) fn new(env: Env, dir: PathBuf, reserve_bytes: u64) -> Self {
         Self {
             env,
             dir,
+            reserve_bytes,
             state: Mutex::default(),
         }
     }
@@ -505,7 +506,7 @@ impl SnapshotReceiver {
             state.is_cleared = false;
             let found = self.prepare(&files, state_dir).await;
             let files = found.map_err(|error| io_refusal("preparing for a snapshot", &error))?;
-            self.check_space(&files)?;
+            self.check_space(&files, state_dir)?;
             let content_names: BTreeSet<String> =
                 files.iter().map(|i| content_name(&i.file)).collect();
             state.arriving = Some(IncomingSnapshot {
@@ -522,15 +523,23 @@ impl SnapshotReceiver {
         ))
     }
 
-    fn check_space(&self, files: &[Incoming]) -> std::result::Result<(), Refusal> {
+    /// The ballast counts as free, because the engine gives it up as the disk fills.
+    fn check_space(
+        &self,
+        files: &[Incoming],
+        state_dir: &Path,
+    ) -> std::result::Result<(), Refusal> {
         let missing: u64 = files.iter().map(|i| i.file.bytes - i.have).sum();
-        let space = self.env.fs.space(&self.dir);
-        let available = space
-            .map_err(|error| io_refusal("checking free space", &error))?
-            .available;
-        if available < missing.saturating_add(RESERVE_BYTES) {
+        let fs = &self.env.fs;
+        let space = fs.space(&self.dir);
+        let space = space.map_err(|error| io_refusal("checking free space", &error))?;
+        let ballast = fs.open(&state_dir.join(filenames::BALLAST), OpenMode::Read);
+        let ballast_bytes = ballast.and_then(|file| file.len()).unwrap_or(0);
+        let available = space.available.saturating_add(ballast_bytes);
+        let reserve = self.reserve_bytes;
+        if available < missing.saturating_add(reserve) {
             return Err(Refusal::Failed(format!(
-                "it needs {missing} bytes more and {RESERVE_BYTES} bytes must stay free, but the disk \
+                "it needs {missing} bytes more and {reserve} bytes must stay free, but the disk \
                  of {} has {available}",
                 self.dir.display()
             )));

@@ -165,13 +165,15 @@ impl Node {
             &options.root,
         ));
         let history = History::new(log.bounds().1.is_none());
+        let snapshot_receiver =
+            SnapshotReceiver::new(node_env.env.clone(), incoming, log.segment_bytes());
         let node = Self {
             inner: Arc::new(Inner {
                 id: options.id,
                 raft,
                 machine,
                 log,
-                snapshot_receiver: SnapshotReceiver::new(node_env.env.clone(), incoming),
+                snapshot_receiver,
                 node_env,
                 runtime,
                 process,

@@ -205,7 +205,7 @@ impl Pair {
             .fs
             .create_dir_durable(Path::new(STATE_DIR))
             .unwrap();
-        let snapshot_receiver = SnapshotReceiver::new(receiver, PathBuf::from(INCOMING));
+        let snapshot_receiver = SnapshotReceiver::new(receiver, PathBuf::from(INCOMING), 0);
         Self {
             sender: env(&disk),
             link: Arc::new(FaultyLink {
