@@ -147,16 +147,16 @@ groups:
           summary: "Writes on {{ or $labels.pod $labels.instance }} are stalled by flushes and compactions"
           description: "Clients write faster than the disk can flush and compact. Reduce the write rate or use a faster disk."
 
-      # Less than 10% is free, or less than 40% and the last hour's trend uses that up within four hours.
+      # Less than 10% can still be written, or less than 40% and the last hour's trend uses that up within four hours.
       - alert: FirnDiskFilling
         expr: >-
-          firn_disk_free_bytes / firn_disk_capacity_bytes < 0.1
-          or (firn_disk_free_bytes / firn_disk_capacity_bytes < 0.4 and predict_linear(firn_disk_free_bytes[1h], 14400) < 0)
+          firn_disk_writable_bytes / firn_disk_capacity_bytes < 0.1
+          or (firn_disk_writable_bytes / firn_disk_capacity_bytes < 0.4 and predict_linear(firn_disk_writable_bytes[1h], 14400) < 0)
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "The disk of {{ or $labels.pod $labels.instance }} is filling up: {{ $value | humanizePercentage }} is free"
-          description: "Add disk space or delete data before writes are rejected. Compactions need free space too."
+          summary: "The disk of {{ or $labels.pod $labels.instance }} is filling up: {{ $value | humanizePercentage }} can still be written"
+          description: "Add disk space or delete data before writes are rejected."
 
       - alert: FirnDiskFull
         expr: firn_disk_full == 1

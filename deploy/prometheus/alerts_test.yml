@@ -436,11 +436,11 @@ tests:
   # One disk fills within two hours, one stays at 30% free, and one loses space quickly but has plenty.
   - interval: 1m
     input_series:
-      - {series: 'firn_disk_free_bytes{job="firn", instance="a"}', values: '600-5x120'}
+      - {series: 'firn_disk_writable_bytes{job="firn", instance="a"}', values: '600-5x120'}
       - {series: 'firn_disk_capacity_bytes{job="firn", instance="a"}', values: '1000x120'}
-      - {series: 'firn_disk_free_bytes{job="firn", instance="b"}', values: '300x120'}
+      - {series: 'firn_disk_writable_bytes{job="firn", instance="b"}', values: '300x120'}
       - {series: 'firn_disk_capacity_bytes{job="firn", instance="b"}', values: '1000x120'}
-      - {series: 'firn_disk_free_bytes{job="firn", instance="c"}', values: '1000-5x120'}
+      - {series: 'firn_disk_writable_bytes{job="firn", instance="c"}', values: '1000-5x120'}
       - {series: 'firn_disk_capacity_bytes{job="firn", instance="c"}', values: '1000x120'}
     alert_rule_test:
       - {eval_time: 45m, alertname: FirnDiskFilling}
@@ -449,13 +449,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: firn, instance: a}
             exp_annotations:
-              summary: "The disk of a is filling up: 30% is free"
-              description: "Add disk space or delete data before writes are rejected. Compactions need free space too."
+              summary: "The disk of a is filling up: 30% can still be written"
+              description: "Add disk space or delete data before writes are rejected."
 
   # A disk stays nearly full.
   - interval: 1m
     input_series:
-      - {series: 'firn_disk_free_bytes{job="firn", instance="a"}', values: '50x120'}
+      - {series: 'firn_disk_writable_bytes{job="firn", instance="a"}', values: '50x120'}
       - {series: 'firn_disk_capacity_bytes{job="firn", instance="a"}', values: '1000x120'}
     alert_rule_test:
       - {eval_time: 5m, alertname: FirnDiskFilling}
@@ -464,8 +464,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: firn, instance: a}
             exp_annotations:
-              summary: "The disk of a is filling up: 5% is free"
-              description: "Add disk space or delete data before writes are rejected. Compactions need free space too."
+              summary: "The disk of a is filling up: 5% can still be written"
+              description: "Add disk space or delete data before writes are rejected."
 
   # The peer certificates expire after 25 hours. One node loads the new one at once, and the other fails to until the
   # third hour. The CA lasts a year.

@@ -27,6 +27,10 @@ pub struct StatusReply {
     /// Whether the server was built without `--release`, and so is many times slower.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_debug_build: bool,
+    /// About how many bytes can still be written to this server's disk, without the space that it can still free.
+    /// `None` if the file system does not report its size, in the first seconds, and in earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writable_bytes: Option<u64>,
 }
 
 /// The health of a cluster, as one node sees it.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::status::TaskState;
 use firn_backup::records;
+use firn_engine::Stats;
 use firn_replica::Node;
 use firn_replica::tasks;
 use firn_service::Core;
@@ -190,7 +191,7 @@ async fn watch_disk(frontend: Arc<HttpFrontend>, mut phase: watch::Receiver<Phas
 }
 
 /// Lists this node's problems that need an operator. The texts are safe to show to any user.
-fn problems(metrics: &Metrics, cluster: &Cluster) -> Vec<String> {
+fn problems(metrics: &Metrics, cluster: &Cluster, stats: &Stats) -> Vec<String> {
     let is_late = metrics
         .backups
         .as_ref()
@@ -209,6 +210,7 @@ fn problems(metrics: &Metrics, cluster: &Cluster) -> Vec<String> {
     slow_disk
         .map(|problem| format!("the disk {problem}"))
         .into_iter()
+        .chain(stats.disk_full.then(|| "the disk is full".to_owned()))
         .chain(is_late.then(|| "backups are late".to_owned()))
         .chain(shard_behind)
         .chain(failing)
@@ -228,7 +230,7 @@ async fn record_history(
         let sample = move || {
             let mut stats = sampled.core.engine_stats();
             if let Some(cluster) = &sampled.cluster {
-                cluster.set_problems(problems(&sampled.metrics, cluster));
+                cluster.set_problems(problems(&sampled.metrics, cluster, &stats));
                 // A cluster node has no WAL in its engine, so report the Raft log's figures instead.
                 let log = cluster.node().stats().log;
                 stats.log.disk_bytes = log.disk_bytes;
@@ -238,6 +240,8 @@ async fn record_history(
                 cluster.set_disk(metrics.disk.usage(stats.disk_bytes + log.disk_bytes));
                 shard_health::publish(&sampled.core, cluster.health(), metrics.backups.as_deref());
             }
+            let writable_bytes = sampled.core.store().engine().writable_bytes();
+            *sampled.metrics.writable_bytes.lock() = writable_bytes;
             let queue_delay = sampled.core.store().pool().queue_stats().delay;
             let resources = Resources {
                 queue_delay_us: queue_delay.as_micros() as u64,

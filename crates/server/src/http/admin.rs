@@ -213,6 +213,7 @@ pub(crate) async fn status(frontend: &RequestHandler, query: Option<&str>) -> Re
     status.migrations = migrations.visible_to(frontend.service.caller());
     status.is_clone = frontend.is_clone.load(Ordering::Relaxed);
     status.is_debug_build = cfg!(debug_assertions);
+    status.writable_bytes = *frontend.metrics.writable_bytes.lock();
     status.tasks = frontend.metrics.tasks.check();
     if frontend
         .service

@@ -86,6 +86,8 @@ pub struct Metrics {
     /// The registry of background tasks.
     pub tasks: Arc<TaskHealth>,
     pub(crate) disk: DataDisk,
+    /// What could still be written at the last sample. The status must not wait for the disk.
+    pub(crate) writable_bytes: parking_lot::Mutex<Option<u64>>,
     pub(crate) migrations: Arc<Migrations>,
     /// The registry of open client connections, which cancels the requests of clients that have disconnected.
     pub(crate) disconnects: Arc<DisconnectMonitor>,
@@ -183,6 +185,7 @@ impl Metrics {
             backups,
             tasks,
             disk,
+            writable_bytes: parking_lot::Mutex::default(),
             migrations,
             disconnects: Arc::default(),
         })
@@ -838,6 +841,12 @@ impl Collector for EngineCollector {
             let help = "Size of the disk of the data directory";
             to.encode_descriptor("disk_capacity_bytes", help, None, MetricType::Gauge)?
                 .encode_gauge(&space.total)?;
+        }
+        if let Some(bytes) = self.core.store().engine().writable_bytes() {
+            let help =
+                "Free space that writes may use, without the reserve for deletes and compactions";
+            to.encode_descriptor("disk_writable_bytes", help, None, MetricType::Gauge)?
+                .encode_gauge(&bytes)?;
         }
         let disk = health::disk(&self.core, self.cluster.as_deref());
         let help = "The longest recent wait of the log for its disk";

@@ -353,6 +353,33 @@ async fn failed_flushes_are_reported() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: cargo xtask test"]
+async fn a_cluster_with_a_full_disk_is_not_healthy() {
+    let faulty = Faulty::start(true).await;
+    let status = async || faulty.server.get("/v1/status").await.json();
+    eventually("the status has the space", async || {
+        let status = status().await;
+        status["writable_bytes"].as_u64() > Some(0) && status["cluster"]["state"] == "healthy"
+    })
+    .await;
+    faulty
+        .fs
+        .add_rule(Rule::new(Fault::NoSpace).on(OpKind::Create));
+    let address = faulty.server.address;
+    let flush = tokio::spawn(request(address, "POST", "/v1/admin/flush", &[], b""));
+    eventually("the status names the full disk", async || {
+        let status = status().await;
+        let summary = status["cluster"]["summary"].as_str().unwrap();
+        status["writable_bytes"] == 0
+            && status["cluster"]["state"] == "degraded"
+            && summary.contains("the disk is full")
+    })
+    .await;
+    faulty.fs.clear_rules();
+    flush.abort();
+}
+
 /// Alerts: FirnLogFailed, FirnErrors, FirnReclaimBehind
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: cargo xtask test"]
@@ -507,6 +534,8 @@ async fn the_free_space_of_a_disk_is_a_part_of_its_capacity() {
     let free = faulty.metric("firn_disk_free_bytes").await;
     let capacity = faulty.metric("firn_disk_capacity_bytes").await;
     assert!(0.0 < free && free < capacity, "{free} of {capacity}");
+    let writable = faulty.metric("firn_disk_writable_bytes").await;
+    assert!(0.0 < writable && writable < capacity, "{writable}");
 }
 
 /// Alerts: FirnDamage
