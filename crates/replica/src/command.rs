@@ -914,7 +914,7 @@ pub(crate) mod tests {
                     .require(NamespaceId(1), &key, condition)
                     .expect("short");
             }
-            Write::batch(&mut batch)
+            Write::batch(&mut batch).marked_as_removal(false)
         });
         prop_oneof![
             4 => batch,

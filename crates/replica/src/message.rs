@@ -1161,7 +1161,10 @@ mod tests {
                     is_probe,
                 }
             }),
-            vec(any_write(), 0..4).prop_map(Request::Propose),
+            (vec(any_write(), 0..4), any::<bool>()).prop_map(|(writes, is_removal)| {
+                let mark = |write: Write| write.marked_as_removal(is_removal);
+                Request::Propose(writes.into_iter().map(mark).collect())
+            }),
             (any_vote(), meta, vec(file, 0..4))
                 .prop_map(|(vote, meta, files)| Request::SnapshotOffer { vote, meta, files }),
             (
