@@ -159,7 +159,8 @@ impl<T, B> Picker<'_, T, B> {
         let borders = lower.iter().step_by(files_per_piece).skip(1);
         let cuts = Vec::from_iter(borders.map(|lower| lower.meta.smallest.to_vec()));
         let upper = vec![Arc::clone(file)];
-        let (reason, score) = (plan.reason, plan.score);
+        let reason = plan.reason;
+        let score = plan.score;
         let alone = self.plan(
             plan.level,
             plan.output_level,
