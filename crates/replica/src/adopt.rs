@@ -215,6 +215,13 @@ fn open_stopped(
     let data_dir = DataDir::open(Arc::clone(&env.fs), root, node, &*env.entropy)?;
     let machine = StateMachine::open(env.clone(), data_dir, options.clone(), Arc::default(), None)?;
     let log = machine.open_log(log_env.clone(), node, &LogStoreOptions::default())?;
+    if machine.floor().is_some() && log.bounds().1.is_none() {
+        return Err(Error::InvalidArgument(format!(
+            "{}: this node has discarded its outdated data to make room for a snapshot, which has not arrived. Use \
+             the directory of another node",
+            root.display()
+        )));
+    }
     Ok((machine, log))
 }
 
@@ -257,7 +264,8 @@ pub fn recover(
     let found = summarize(&log, &machine)?;
     let member = found.before.nodes.get(&node).cloned().unwrap_or_default();
     let term = vote.map_or(0, |vote| vote.term);
-    let term = term.max(last.map_or(0, |last| last.term)) + 1;
+    let newest = last.max(machine.floor());
+    let term = term.max(newest.map_or(0, |id| id.term)) + 1;
     let vote = Vote {
         term,
         node,

@@ -12,8 +12,9 @@
 //! An adopted standalone database is not copied. Its state has number 0 and is the directory itself.
 //!
 //! ```text
-//! HOME   magic 8 bytes "FIRNHOME" | version u32 (2 or 3) | node u64 | incarnation u64 | state u64
-//!        | installed: u8 0, or 1 and term u64, index u64 | version 3: format u16
+//! HOME   magic 8 bytes "FIRNHOME" | version u32 (2 to 4) | node u64 | incarnation u64 | state u64
+//!        | installed: u8 0, or 1 and term u64, index u64 | from version 3: format u16
+//!        | version 4: floor (a log id), optional vote
 //!        | crc u32 (masked CRC-32C of the preceding bytes)
 //! ```
 //!
@@ -26,6 +27,8 @@
 //!
 //! *Installed* is the last entry of the snapshot that the state started from, if any. The Raft log may end before that
 //! entry until it has been purged up to it.
+//!
+//! HOME has version 4 only while a node that has discarded its data catches up (see `node::discard`).
 //!
 //! HOME is replaced atomically by a rename and a directory sync. A crash during a snapshot installation leaves either
 //! the new state, or the old state and an unreferenced directory. The next open removes unreferenced states and the
@@ -50,9 +53,11 @@ use firn_io::fs::{Fs, OpenMode};
 use firn_io::rng::Entropy;
 
 use crate::clock_offset;
+use crate::data_dir::discard::Discarded;
 use crate::error::{Error, Result};
 use crate::types::{LogId, NodeId};
 
+mod discard;
 mod erase;
 
 const HOME: &str = "HOME";
@@ -68,6 +73,9 @@ const OVERWRITTEN: [(&str, &[u8]); 3] = [
     (clock_offset::FILE, clock_offset::MAGIC),
 ];
 const MAGIC: &[u8; 8] = b"FIRNHOME";
+/// No HOME is longer.
+const MAX_BYTES: usize = 128;
+const VERSION_WITH_FLOOR: u32 = 4;
 const VERSION: u32 = 3;
 const VERSION_WITHOUT_FORMAT: u32 = 2;
 const VERSION_WITHOUT_INCARNATION: u32 = 1;
@@ -82,6 +90,7 @@ pub struct DataDir {
     state: u64,
     installed: Option<LogId>,
     format_version: u16,
+    discarded: Option<Discarded>,
 }
 
 /// Parses the name of a complete or partial state directory.
@@ -150,6 +159,7 @@ impl DataDir {
             state: 1,
             installed: None,
             format_version: formats::OLDEST,
+            discarded: None,
         };
         let path = root.join(HOME);
         if data_dir.fs.exists(&path)? {
@@ -168,7 +178,8 @@ impl DataDir {
             data_dir.incarnation = entropy.next_u64().max(1);
             data_dir.write()?;
         }
-        data_dir.remove_obsolete()?;
+        data_dir.remove_obsolete_states()?;
+        data_dir.remove_snapshots()?;
         Ok(data_dir)
     }
 
@@ -234,6 +245,7 @@ impl DataDir {
             state: 1,
             installed: None,
             format_version: formats::OLDEST,
+            discarded: None,
         };
         let path = root.join(HOME);
         if !data_dir.fs.exists(&path)? {
@@ -250,7 +262,7 @@ impl DataDir {
 
     fn read(&mut self, path: &Path) -> Result<()> {
         let file = self.fs.open(path, OpenMode::Read)?;
-        let mut bytes = vec![0; 64];
+        let mut bytes = vec![0; MAX_BYTES];
         let len = file.read_at(&mut bytes, 0)?;
         bytes.truncate(len);
         let damaged = |detail: &str| Error::from(firn_io::Error::corruption(path, 0, detail));
@@ -266,7 +278,7 @@ impl DataDir {
             let version = r.u32()?;
             let node = r.u64()?;
             let incarnation = match version {
-                VERSION | VERSION_WITHOUT_FORMAT => r.u64()?,
+                VERSION_WITH_FLOOR | VERSION | VERSION_WITHOUT_FORMAT => r.u64()?,
                 VERSION_WITHOUT_INCARNATION => 0,
                 _ => return None,
             };
@@ -279,47 +291,53 @@ impl DataDir {
                 }),
             };
             let format_version = match version {
-                VERSION => r.u16()?,
+                VERSION_WITH_FLOOR | VERSION => r.u16()?,
                 _ => formats::OLDEST,
             };
-            let installed = (installed, format_version);
-            (has_magic && r.is_empty()).then_some((node, incarnation, state, installed))
+            let discarded = match version {
+                VERSION_WITH_FLOOR => Some(Discarded::get(&mut r)?),
+                _ => None,
+            };
+            (has_magic && r.is_empty()).then(|| Self {
+                node,
+                incarnation,
+                state,
+                installed,
+                format_version,
+                discarded,
+                ..self.clone()
+            })
         };
-        let (node, incarnation, state, (installed, format_version)) =
-            parse().ok_or_else(|| damaged("its format is not known to this build"))?;
-        if let Some(detail) = formats::unknown(format_version) {
+        let found = parse().ok_or_else(|| damaged("its format is not known to this build"))?;
+        if let Some(detail) = formats::unknown(found.format_version) {
             return Err(Error::InvalidArgument(format!(
                 "{}: {detail}",
                 path.display()
             )));
         }
         // A read-only open accepts any node ID.
-        if self.node == 0 {
-            self.node = node;
-        }
-        if node != self.node {
+        if self.node != 0 && found.node != self.node {
             return Err(Error::InvalidArgument(format!(
-                "{}: it belongs to node {node}, not to node {}",
+                "{}: it belongs to node {}, not to node {}",
                 self.root.display(),
+                found.node,
                 self.node
             )));
         }
-        (self.incarnation, self.state, self.installed) = (incarnation, state, installed);
-        self.format_version = format_version;
+        *self = found;
         Ok(())
     }
 
     fn write(&self) -> Result<()> {
         let mut out = MAGIC.to_vec();
-        let has_format_version = self.format_version > formats::OLDEST;
-        put_u32(
-            &mut out,
-            if has_format_version {
-                VERSION
-            } else {
-                VERSION_WITHOUT_FORMAT
-            },
-        );
+        let version = if self.discarded.is_some() {
+            VERSION_WITH_FLOOR
+        } else if self.format_version > formats::OLDEST {
+            VERSION
+        } else {
+            VERSION_WITHOUT_FORMAT
+        };
+        put_u32(&mut out, version);
         put_u64(&mut out, self.node);
         put_u64(&mut out, self.incarnation);
         put_u64(&mut out, self.state);
@@ -328,16 +346,22 @@ impl DataDir {
             put_u64(&mut out, id.term);
             put_u64(&mut out, id.index);
         }
-        if has_format_version {
+        if version >= VERSION {
             put_u16(&mut out, self.format_version);
+        }
+        if let Some(discarded) = &self.discarded {
+            discarded.put(&mut out);
         }
         let crc = checksum::mask(checksum::crc32c(&out));
         put_u32(&mut out, crc);
         Ok(self.fs.write_whole(&self.root.join(HOME), &out)?)
     }
 
-    /// Removes obsolete states and outgoing snapshots.
-    fn remove_obsolete(&self) -> Result<()> {
+    /// Removes all states but the current one.
+    pub(crate) fn remove_obsolete_states(&self) -> Result<()> {
+        if self.state > 0 {
+            erase::erase_adopted(&*self.fs, &self.root)?;
+        }
         for entry in self.fs.list(&self.root)? {
             // Include `self.state + 1`: a directory with that number is left from an unfinished snapshot installation.
             let number = state_number(&entry.name).filter(|&number| number <= self.state + 1);
@@ -346,7 +370,7 @@ impl DataDir {
                 self.fs.remove_dir_all(&self.root.join(&entry.name))?;
             }
         }
-        self.remove_snapshots()
+        Ok(())
     }
 
     fn remove_snapshots(&self) -> Result<()> {
@@ -455,8 +479,8 @@ impl DataDir {
         Ok(partial)
     }
 
-    /// Makes the state from [`DataDir::begin_state`] current. Its files must be durable. The old state is kept until
-    /// the next open.
+    /// Makes the state from [`DataDir::begin_state`] current. Its files must be durable. The old state stays on the
+    /// disk.
     pub fn switch(&mut self, installed: Option<LogId>) -> Result<()> {
         let next = self.state + 1;
         let name = self.state_name(next);
@@ -464,13 +488,15 @@ impl DataDir {
         self.fs.sync_dir(&partial)?;
         self.fs.rename(&partial, &self.root.join(name))?;
         self.fs.sync_dir(&self.root)?;
-        let before = (self.state, self.installed);
-        (self.state, self.installed) = (next, installed);
-        let written = self.write();
-        if written.is_err() {
-            (self.state, self.installed) = before;
+        let mut switched = self.clone();
+        switched.state = next;
+        switched.installed = installed;
+        if installed >= self.floor() {
+            switched.discarded = None;
         }
-        written
+        switched.write()?;
+        *self = switched;
+        Ok(())
     }
 }
 

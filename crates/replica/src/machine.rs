@@ -28,7 +28,7 @@
 //! A **snapshot** is a directory of hard links to the engine's files as of one entry, preferably that of the last
 //! rotation. It is created on demand and is immutable. It is released after a period without transfers, since it pins
 //! deleted files. Installation creates a new state directory, switches to it (see [`crate::data_dir`]) and opens it.
-//! Existing readers keep their handle to the old state, and new readers get the new one.
+//! The old state is closed and removed, so its readers get an error. New readers get the new state.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -69,7 +69,7 @@ use crate::receipts::{Label, Receipts};
 use crate::shard::apply::ShardApplier;
 use crate::shard::{Fence, ShardState, ShardView};
 use crate::tasks;
-use crate::types::{Entry, LogId, Membership, NodeId, Payload};
+use crate::types::{Entry, LogId, Membership, NodeId, Payload, Vote};
 use crate::wire::Wire as _;
 
 const METADATA_VERSION: u8 = 1;
@@ -83,6 +83,10 @@ const MAX_TERM_STARTS: usize = 32;
 
 /// Prefix of the error for a corrupt snapshot. A sender that receives it verifies its own copy.
 pub(crate) const DAMAGED_SNAPSHOT: &str = "a damaged snapshot";
+
+/// The failure of a node that is about to discard its data.
+const MUST_DISCARD: &str = "this node is too far behind for the leader's log, and its disk has no room for a snapshot \
+                            beside its outdated data, so it discards that data";
 
 /// Called for every entry after it is applied and before readers and writers get their replies.
 pub type ApplyListener = Arc<dyn Fn(&Entry, &[Outcome]) + Send + Sync>;
@@ -333,6 +337,8 @@ struct Opened {
     snapshot: Option<Snapshot>,
     /// Set if an entry or an installation failed, or a snapshot was corrupt. The state must not be used afterwards.
     failed: Option<String>,
+    /// Set if the state is to be discarded, in favor of a snapshot that ends at this entry.
+    planned_floor: Option<LogId>,
     /// Whether an entry was applied since opening. Used only by an injected bug.
     has_applied: bool,
     /// The first entry that this process has applied in each of the latest terms.
@@ -468,6 +474,7 @@ impl StateMachine {
             purge_point,
             snapshot: None,
             failed: None,
+            planned_floor: None,
             has_applied: false,
             term_starts: Vec::new(),
             marked_view: None,
@@ -506,14 +513,24 @@ impl StateMachine {
         node: NodeId,
         options: &LogStoreOptions,
     ) -> Result<LogStore> {
-        let (dir, installed, applied) = {
-            let opened = self.shared.opened.lock();
-            let data_dir = &opened.data_dir;
-            (data_dir.log_dir(), data_dir.installed(), opened.applied)
-        };
-        let is_installed = applied.is_some() && applied == installed;
+        let mut data_dir = self.shared.opened.lock().data_dir.clone();
+        let applied = self.applied();
+        let is_installed = applied.is_some() && applied == data_dir.installed();
         let required_position = applied.filter(|_| !is_installed);
-        let log = LogStore::open(env, &dir, node, required_position, options)?;
+        let carried_vote = data_dir.vote_of_discarded_log();
+        if carried_vote.is_some() {
+            data_dir.erase_log()?;
+        }
+        let log = LogStore::open(env, &data_dir.log_dir(), node, required_position, options)?;
+        if let Some(vote) = carried_vote {
+            // The sync below reports any failure of this write.
+            log.save_vote(vote, Box::new(|_| {}))?;
+        }
+        if data_dir.floor().is_some() {
+            log.sync()?;
+            data_dir.accept_log(log.bounds().1)?;
+            self.shared.opened.lock().data_dir = data_dir;
+        }
         if let Some(applied) = applied.filter(|_| is_installed)
             && log.id_at(applied.index) != Some(applied)
             && log.bounds().0 < Some(applied)
@@ -1047,7 +1064,7 @@ impl StateMachine {
             shared
                 .format_version
                 .store(data_dir.format_version(), Ordering::Release);
-            opened.data_dir = data_dir;
+            opened.data_dir = data_dir.clone();
             shared.publish_time(&state.applier);
             opened.applier = Arc::new(state.applier);
             opened.metadata = state.metadata;
@@ -1076,7 +1093,33 @@ impl StateMachine {
         if let Some(last) = snapshot.meta.last {
             shared.watch.set(last.index);
         }
+        // A leftover costs only space, and the next start removes it.
+        let _ = data_dir.remove_obsolete_states();
         Ok(())
+    }
+
+    /// See [`DataDir::floor`].
+    pub(crate) fn floor(&self) -> Option<LogId> {
+        self.shared.opened.lock().data_dir.floor()
+    }
+
+    /// Marks the state as failed, so that it is discarded in favor of a snapshot that ends at `floor`.
+    pub(crate) fn plan_discard(&self, floor: LogId) {
+        let mut opened = self.shared.opened.lock();
+        if opened.failed.is_none() {
+            opened.failed = Some(MUST_DISCARD.into());
+            opened.planned_floor = Some(floor);
+        }
+    }
+
+    pub(crate) fn planned_floor(&self) -> Option<LogId> {
+        self.shared.opened.lock().planned_floor
+    }
+
+    /// See [`DataDir::discard`].
+    pub(crate) fn discard(&self, floor: LogId, vote: Vote) -> Result<()> {
+        let data_dir = self.shared.opened.lock().data_dir.clone();
+        data_dir.discard(floor, vote)
     }
 
     /// Runs `work` on one of the engine's threads and awaits its result.

@@ -30,7 +30,7 @@
 //!
 //! An error in the log or the state machine stops Raft on this node permanently. The node then only reports that it has
 //! failed, and [`Status::failure`] gives the reason. Nothing is repaired in place. A full disk is not such an error:
-//! see `disk_space`.
+//! see `disk_space`. A node also fails in order to start again without its data: see `discard`.
 //!
 //! # Startup
 //!
@@ -100,6 +100,7 @@ mod address_update;
 mod admission;
 mod comparison;
 mod contact;
+mod discard;
 mod disk_health;
 mod disk_space;
 mod election;
@@ -264,6 +265,8 @@ struct Inner {
     time_entry_backoff_until: Mutex<Duration>,
     /// Until this instant, a leader may hold a lease that this node granted before it restarted.
     restart_lease_until: Option<LocalInstant>,
+    /// If the node had discarded its data when it started, the entry that a log must reach to get its vote.
+    floor: Option<LogId>,
     is_closed: AtomicBool,
     /// The term in which this node leads but has lost contact with its quorum, or else [`NO_TERM`]. Storing the term,
     /// and not a flag, ends the isolation as soon as a new term begins, although the field is updated only
@@ -315,11 +318,12 @@ impl Node {
         Box::pin(async move {
             let inner = Arc::clone(&self.inner);
             self.on_runtime(async move {
+                if inner.floor.is_some() {
+                    return Err(already_a_member());
+                }
                 let result = inner.raft.initialize(members).await;
                 result.map_err(|error| match error {
-                    RaftError::APIError(InitializeError::NotAllowed(_)) => {
-                        Error::InvalidArgument("the node already belongs to a cluster".into())
-                    }
+                    RaftError::APIError(InitializeError::NotAllowed(_)) => already_a_member(),
                     RaftError::APIError(InitializeError::NotInMembers(_)) => {
                         Error::InvalidArgument("the node is not among the members".into())
                     }
@@ -461,7 +465,9 @@ impl Node {
             inner
                 .run_blocking(move |inner| {
                     let machine = inner.machine.close(time_limit);
-                    machine.and(inner.log.close())
+                    let log = inner.log.close();
+                    inner.discard_if_planned()?;
+                    machine.and(log)
                 })
                 .await
         })
@@ -548,6 +554,10 @@ impl Node {
         let proposed = timeout(self.inner.options.request_timeout, proposed).await;
         written(proposed.unwrap_or_else(|_| Err(Error::Unknown("timed out".into())))?)
     }
+}
+
+fn already_a_member() -> Error {
+    Error::InvalidArgument("the node already belongs to a cluster".into())
 }
 
 /// The result of a single write.

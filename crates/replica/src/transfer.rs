@@ -472,6 +472,36 @@ fn check_offer(files: &[SnapshotFile]) -> std::result::Result<(), Refusal> {
     Ok(())
 }
 
+/// A snapshot does not fit on the disk beside the current state.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Shortage {
+    /// The bytes that would still be lacking if the current state were gone.
+    pub(crate) bytes_without_state: u64,
+    detail: String,
+}
+
+/// Why an offer is declined.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Declined {
+    NoSpace(Shortage),
+    Other(Refusal),
+}
+
+impl From<Refusal> for Declined {
+    fn from(refusal: Refusal) -> Self {
+        Self::Other(refusal)
+    }
+}
+
+impl From<Declined> for Refusal {
+    fn from(declined: Declined) -> Self {
+        match declined {
+            Declined::NoSpace(shortage) => Self::Failed(shortage.detail),
+            Declined::Other(refusal) => refusal,
+        }
+    }
+}
+
 impl SnapshotReceiver {
     pub(crate) fn new(env: Env, dir: PathBuf, reserve_bytes: u64) -> Self {
         Self {
@@ -488,7 +518,7 @@ impl SnapshotReceiver {
         &self,
         (vote, meta, files): (Vote, SnapshotMeta, Vec<SnapshotFile>),
         state_dir: &Path,
-    ) -> std::result::Result<Response, Refusal> {
+    ) -> std::result::Result<Response, Declined> {
         let state = &mut *self.state.lock().await;
         state.last_activity = Some(Instant::now());
         if let Some((sender_vote, last, follower_vote)) = state.last_install
@@ -528,23 +558,28 @@ impl SnapshotReceiver {
         &self,
         files: &[Incoming],
         state_dir: &Path,
-    ) -> std::result::Result<(), Refusal> {
+    ) -> std::result::Result<(), Declined> {
+        let unknown = |error| io_refusal("checking free space", &error);
+        let free_bytes = self.env.fs.space(&self.dir).map_err(unknown)?.available;
+        let state_files = self.env.fs.list(state_dir).map_err(unknown)?;
+        let ballast = state_files.iter().find(|it| it.name == filenames::BALLAST);
+        let available = free_bytes.saturating_add(ballast.map_or(0, |it| it.len));
         let missing: u64 = files.iter().map(|i| i.file.bytes - i.have).sum();
-        let fs = &self.env.fs;
-        let space = fs.space(&self.dir);
-        let space = space.map_err(|error| io_refusal("checking free space", &error))?;
-        let ballast = fs.open(&state_dir.join(filenames::BALLAST), OpenMode::Read);
-        let ballast_bytes = ballast.and_then(|file| file.len()).unwrap_or(0);
-        let available = space.available.saturating_add(ballast_bytes);
         let reserve = self.reserve_bytes;
-        if available < missing.saturating_add(reserve) {
-            return Err(Refusal::Failed(format!(
-                "it needs {missing} bytes more and {reserve} bytes must stay free, but the disk \
-                 of {} has {available}",
-                self.dir.display()
-            )));
+        if available >= missing.saturating_add(reserve) {
+            return Ok(());
         }
-        Ok(())
+        // Files that are already there may be links to the state, so count all of them as needed.
+        let snapshot_bytes: u64 = files.iter().map(|i| i.file.bytes).sum();
+        let needed_bytes = snapshot_bytes.saturating_add(reserve);
+        let state_bytes: u64 = state_files.iter().map(|it| it.len).sum();
+        Err(Declined::NoSpace(Shortage {
+            bytes_without_state: needed_bytes.saturating_sub(free_bytes + state_bytes),
+            detail: format!(
+                "it needs {missing} bytes more and {reserve} bytes must stay free, but the disk of {} has {available}",
+                self.dir.display()
+            ),
+        }))
     }
 
     /// Determines how much of each file is already present. Removes unneeded files of earlier transfers.

@@ -185,8 +185,8 @@ impl Server {
             biased;
             () = shutdown => {}
             reason = node_failed(self.cluster.clone()) => {
-                // Exit, because only a restart by the supervisor can recover the node.
-                tracing::error!("this node has failed and is shutting down: {reason}");
+                // Only a new start can recover the node.
+                tracing::error!("this node is shutting down: {reason}");
                 failure = Some(reason);
             }
             reason = Arc::clone(&self.dir_guard).replaced() => tracing::error!("shutting down: {reason}"),
@@ -283,6 +283,9 @@ impl Server {
             return Err(ServeError::DirectoryReplaced(reason));
         }
         if let Some(reason) = failure {
+            if let Err(error) = closed {
+                tracing::warn!(%error, "cannot close the node");
+            }
             return Err(ServeError::NodeFailed(reason));
         }
         closed?;
@@ -304,10 +307,38 @@ pub async fn run(
 }
 
 async fn run_with(
-    mut config: Config,
+    config: Config,
     options: StartOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
+    tokio::pin!(shutdown);
+    let mut is_stopped = false;
+    loop {
+        let noted_shutdown = async {
+            shutdown.as_mut().await;
+            is_stopped = true;
+        };
+        let ended = run_once(config.clone(), options, noted_shutdown).await?;
+        if is_stopped || ended == Ended::ForGood {
+            return Ok(());
+        }
+        tracing::warn!("starting again without data, to receive a snapshot from the leader");
+    }
+}
+
+/// Why one run of the server has ended.
+#[derive(PartialEq, Eq)]
+enum Ended {
+    ForGood,
+    /// The node has discarded its data to make room for a snapshot, and must start again.
+    WithoutData,
+}
+
+async fn run_once(
+    mut config: Config,
+    options: StartOptions,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<Ended, ServeError> {
     let reloader = Reloader::new(&config)?;
     let starting = async {
         let mut membership = Membership::Member;
@@ -327,7 +358,7 @@ async fn run_with(
     // Startup must be interruptible, because a node may wait a long time for its peers.
     let server = tokio::select! {
         biased;
-        () = &mut shutdown => return Ok(()),
+        () = &mut shutdown => return Ok(Ended::ForGood),
         server = Box::pin(starting) => server?,
     };
     let config = &server.config;
@@ -396,7 +427,13 @@ async fn run_with(
     }
     line.push_str(&format!(" data_dir={}\n", config.data_dir.display()));
     logging::print_stdout(line)?;
-    server.run(shutdown).await
+    let node = server.cluster.as_ref().map(|it| it.node().clone());
+    match server.run(shutdown).await {
+        Err(ServeError::NodeFailed(_)) if node.is_some_and(|it| it.must_discard_data()) => {
+            Ok(Ended::WithoutData)
+        }
+        ran => ran.map(|()| Ended::ForGood),
+    }
 }
 
 /// Entry point for the binary: starts logging and a runtime, and serves until SIGTERM or SIGINT. Blocks.

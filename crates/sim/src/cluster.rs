@@ -31,7 +31,7 @@ use firn_replica::{
 };
 use firn_service::{Core, Parts, access};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::clock::{SimClock, WallOffset};
 use crate::exec::{StoppedUntil, Workers};
@@ -714,10 +714,13 @@ impl Cluster {
 
     /// Starts a node that is stopped or has failed.
     pub async fn revive(&mut self, id: NodeId) -> Result<()> {
-        if self
-            .try_node(id)
-            .is_some_and(|node| node.status().role == Role::Stopped)
+        if let Some(node) = self.try_node(id)
+            && node.status().role == Role::Stopped
         {
+            if node.must_discard_data() {
+                // If faults keep the shutdown from ending, the node is killed somewhere in it.
+                let _ = timeout(WRITE_TIMEOUT, node.shutdown()).await;
+            }
             self.kill(id, None);
         }
         match self.try_node(id) {

@@ -74,7 +74,7 @@ fn is_manifest_of_replica(fs: &dyn Fs, dir: &Path, name: &str) -> bool {
 
 /// Deletes an adopted database, whose files lie in the node's top directory. The manifests are deleted last, because
 /// after a crash they prove that the remaining files are the node's.
-fn erase_adopted(fs: &dyn Fs, root: &Path) -> Result<()> {
+pub(super) fn erase_adopted(fs: &dyn Fs, root: &Path) -> Result<()> {
     let entries = fs.list(root)?.into_iter().filter(|entry| !entry.is_dir);
     let names = entries.map(|entry| entry.name);
     let (proofs, others): (Vec<String>, Vec<String>) =
@@ -96,6 +96,12 @@ fn erase_adopted(fs: &dyn Fs, root: &Path) -> Result<()> {
 }
 
 impl DataDir {
+    /// Deletes the log, which must be closed, and the index of its changes.
+    pub(crate) fn erase_log(&self) -> Result<()> {
+        self.remove_change_index()?;
+        empty_dir(&*self.fs, &self.log_dir(), is_log_file)
+    }
+
     /// Deletes the log, the states and HOME of a stopped node, and keeps the files of other programs. HOME goes last,
     /// so a call after a crash deletes the rest. Until then, the directory must not be opened.
     ///
@@ -110,7 +116,6 @@ impl DataDir {
             empty_dir(fs, &root.join(data_dir.state_name(state)), is_engine_name)?;
         }
         data_dir.remove_snapshots()?;
-        data_dir.remove_change_index()?;
         let next_state = data_dir.state_name(data_dir.state + 1);
         let incoming = data_dir.incoming();
         for dir in [
@@ -125,7 +130,7 @@ impl DataDir {
             let received: Vec<String> = received.map(|entry| entry.name).collect();
             empty_dir(fs, &incoming, |name| received.iter().any(|it| it == name))?;
         }
-        empty_dir(fs, &data_dir.log_dir(), is_log_file)?;
+        data_dir.erase_log()?;
         erase_adopted(fs, root)?;
         let mut node_files = OVERWRITTEN.to_vec();
         node_files.retain(|(name, _)| *name != HOME);

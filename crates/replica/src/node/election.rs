@@ -164,6 +164,9 @@ impl Inner {
     }
 
     pub(super) async fn handle_pre_vote(&self, request: VoteRequest) -> Response {
+        if let Some(refusal) = self.vote_below_floor(&request) {
+            return refusal;
+        }
         if let Some(leader) = self.newly_lost_leader().await {
             let last = self.log.bounds().1;
             let is_eligible = request.vote.term > leader.term && request.last >= last;
@@ -184,6 +187,9 @@ impl Inner {
     }
 
     pub(super) async fn handle_vote(&self, request: VoteRequest) -> Response {
+        if let Some(refusal) = self.vote_below_floor(&request) {
+            return refusal;
+        }
         let promised_until = self.election.promised_until.lock().await;
         let mut rpc = raft_vote_request(&request, self.log.vote());
         if let Some(loss) = self.loss_after(*promised_until) {

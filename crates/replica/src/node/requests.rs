@@ -20,6 +20,7 @@ use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote}
 use crate::raft::errors::refusal;
 use crate::raft::machine::raft_snapshot;
 use crate::raft::rt::LocalInstant;
+use crate::transfer::Declined;
 use crate::types::{Entry, Vote};
 
 impl Inner {
@@ -65,11 +66,12 @@ impl Inner {
                     return Response::Installed(other);
                 }
                 let (state_dir, _) = self.machine.dirs();
-                let offered = self
-                    .snapshot_receiver
-                    .offer((vote, meta, files), &state_dir)
-                    .await;
-                offered.unwrap_or_else(Response::Refused)
+                let offer = (vote, meta.clone(), files);
+                let offered = self.snapshot_receiver.offer(offer, &state_dir).await;
+                if let Err(Declined::NoSpace(shortage)) = &offered {
+                    self.discard_for(&meta, shortage);
+                }
+                offered.unwrap_or_else(|declined| Response::Refused(declined.into()))
             }
             Request::SnapshotChunk(chunk) => {
                 let written = self.snapshot_receiver.chunk(chunk).await;
@@ -118,6 +120,9 @@ impl Inner {
 
     /// Verifies a snapshot and installs it. Returns this node's resulting vote.
     pub(super) async fn install(&self, from: Vote, snapshot: Snapshot) -> Result<Vote> {
+        if let Some(failure) = self.machine.failure() {
+            return Err(Error::Failed(failure));
+        }
         self.machine.check_snapshot(snapshot.clone()).await?;
         let failed = |error: std::io::Error| Error::Failed(error.to_string());
         let meta = snapshot.meta.clone();
@@ -177,7 +182,7 @@ impl Inner {
     }
 
     async fn begin_transfer(&self, request: TransferRequest) -> Response {
-        if request.to == self.id && self.handover.is_declined() {
+        if request.to == self.id && (self.handover.is_declined() || self.is_below_floor()) {
             return Response::Refused(Refusal::Failed("this node may not lead".into()));
         }
         let last = request.last.map(raft_log_id);

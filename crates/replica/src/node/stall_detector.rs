@@ -115,6 +115,7 @@ impl Inner {
             && self.election_backoff.is_over()
             && (is_last_resort || !self.disk_monitor.health().is_sick)
             && !self.handover.is_declined()
+            && !self.is_below_floor()
             && self.may_campaign_with_history()
     }
 
@@ -131,7 +132,7 @@ impl Inner {
 pub(super) async fn detect_stalls(inner: Arc<Inner>) {
     let timing = inner.options.timing;
     let pause = timing.heartbeat / 4;
-    let mut may_elect = inner.restart_lease_until.is_none();
+    let mut may_elect = inner.restart_lease_until.is_none() && inner.floor.is_none();
     while !inner.is_closed.load(Ordering::Acquire) {
         let due = inner.now() + pause;
         rt::Runtime::sleep_until(due).await;

@@ -111,7 +111,8 @@ impl Node {
             .vote()
             .is_some_and(|vote| vote.committed && vote.node != options.id);
         let lease_until = had_leader.then(|| started + options.timing.election_max);
-        settings.enable_elect = !had_leader;
+        let floor = machine.floor();
+        settings.enable_elect = !had_leader && floor.is_none();
         let silenced_term = Arc::new(AtomicU64::new(NO_TERM));
         let (transfer_term, recovered_peers) =
             (Arc::default(), Arc::new(RecoveredPeers::default()));
@@ -195,6 +196,7 @@ impl Node {
                 expiry_holds: Arc::default(),
                 time_entry_backoff_until: Mutex::default(),
                 restart_lease_until: lease_until,
+                floor,
                 is_closed: AtomicBool::new(false),
                 isolated_term: AtomicU64::new(NO_TERM),
                 stall_detector: StallDetector::default(),

@@ -116,9 +116,8 @@ async fn answer(
 ) -> Response {
     let answer = match request {
         Request::SnapshotOffer { vote, meta, files } => {
-            snapshot_receiver
-                .offer((vote, meta, files), Path::new(STATE_DIR))
-                .await
+            let offered = snapshot_receiver.offer((vote, meta, files), Path::new(STATE_DIR));
+            offered.await.map_err(Refusal::from)
         }
         Request::SnapshotChunk(chunk) => snapshot_receiver.chunk(chunk).await,
         Request::SnapshotInstall { vote, last } => {
@@ -370,7 +369,8 @@ async fn invalid_requests_are_refused() {
     };
     let offer = |files| async move {
         let offer = (VOTE, SnapshotMeta::default(), files);
-        snapshot_receiver.offer(offer, Path::new(STATE_DIR)).await
+        let offered = snapshot_receiver.offer(offer, Path::new(STATE_DIR));
+        offered.await.map_err(Refusal::from)
     };
     for name in ["", ".", "..", "../HOME", "a/b", ".hidden", "a\0b", "a\nb"] {
         let refused = offer(vec![file(name, 1)]).await;

@@ -420,7 +420,7 @@ async fn identify_and_start(
     if let Err(warning) = new_node::check_bootstrap(&*fs, config) {
         tracing::warn!("{warning}");
     }
-    if is_first {
+    if is_first && !cluster.node().has_discarded_data() {
         cluster.init_single_node(member).await?;
         let upgraded = cluster.upgrade_if_new().await;
         tasks.register("format_upgrade").record(&upgraded);

@@ -3,4 +3,5 @@
 mod full_or_lossy;
 mod peer_repair;
 mod slow;
+mod snapshots;
 mod space;
