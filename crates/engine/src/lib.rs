@@ -83,7 +83,7 @@
 
 // Module order, lowest layer first (a module uses only modules earlier in this list): `base::sync`, `base::prefetch`,
 // `base::planted`, `base::callback`, `base::error`, `base::formats`, `base::key`, `base::target`, `base::options`,
-// `base::filenames`, `base::directory`, `base::dir_lock`, `base::event`, `base::read_set`, `base::batch`,
+// `base::filenames`, `base::directory`, `base::dir_lock`, `base::event`, `base::read_set`, `base::batch`, `base::log_space`,
 // `table::range_del`, `table::iterator`, `table::lookup_counts`, `table::cache`, `table::memtable`,
 // `table::file_writer`, `table::file_reader`, `table::sstable`, `table::blob`, `table::merge`, `tree::version`,
 // `tree::read_debt`, `tree::deleted_ranges`, `compaction::pick`, `compaction::disk_share`, `compaction::pacing`,
@@ -183,6 +183,8 @@ pub use crate::db::expiry::PinnedTime;
 pub use crate::read::part::{EntryPart, SelectPart};
 
 // For `firn-replica`, whose Raft log replaces the WAL.
+#[doc(hidden)]
+pub use crate::base::log_space::{Headroom, LogSpace};
 #[doc(hidden)]
 pub use crate::integrity::peer_repair::{Damage, RangeView, Refill, RepairOutcome, ViewEntry};
 #[doc(hidden)]

@@ -58,7 +58,7 @@ impl fmt::Display for Error {
                 f.write_str("a transaction has priority on the keys; nothing was written")
             }
             Self::DiskFull => f.write_str(
-                "the disks of too many nodes are full: puts are refused until space is freed; \
+                "the disks of too many nodes are full, or have no room for a write of this size: free some space; \
                  deletes are still accepted",
             ),
             Self::SlowDisk(detail) => write!(f, "{detail}; nothing was written"),

@@ -43,7 +43,8 @@ use firn_engine::feed::Committed;
 use firn_engine::version::edit::Applied;
 use firn_engine::version::set::VersionSet;
 use firn_engine::{
-    Applier, Db, ExternalLog, Options, PinnedView, ScanOptions, SeqNo, formats, verify_dir,
+    Applier, Db, ExternalLog, Headroom, LogSpace, Options, PinnedView, ScanOptions, SeqNo, formats,
+    verify_dir,
 };
 use firn_io::Env;
 use firn_io::codec::{Reader, put_bytes, put_u8};
@@ -901,18 +902,13 @@ impl StateMachine {
         self.shared.opened.lock().applier.is_overfull()
     }
 
-    /// Measures the disk. Returns the size of the puts that still fit, or `None` if the disk is full. Blocks.
-    pub(crate) fn poll_disk(
-        &self,
-        log_segment_bytes: u64,
-        log_is_out_of_space: bool,
-    ) -> Option<u64> {
+    /// Measures the disk. Blocks.
+    pub(crate) fn poll_disk(&self, log: LogSpace, log_is_out_of_space: bool) -> Headroom {
         let applier = Arc::clone(&self.shared.opened.lock().applier);
         if log_is_out_of_space {
             applier.note_disk_full("the Raft log is out of disk space");
         }
-        let writable_bytes = applier.measure_space(log_segment_bytes);
-        (!applier.is_disk_full()).then_some(writable_bytes)
+        applier.measure_space(log)
     }
 
     /// Called once the node has started. From then on a full disk causes a retry instead of an error.

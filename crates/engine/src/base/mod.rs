@@ -9,6 +9,7 @@ pub mod event;
 pub mod filenames;
 pub mod formats;
 pub mod key;
+pub(crate) mod log_space;
 pub mod options;
 pub mod planted;
 pub(crate) mod prefetch;

@@ -18,10 +18,8 @@ use crate::core::{Core, USUAL_MEMTABLE_BYTES, remove_quietly};
 
 /// The ballast of an empty store.
 const MIN_BYTES: u64 = 4 << 20;
-/// Bytes of ballast for each byte of the store.
-const BYTES_PER_STORED_BYTE: u64 = 2;
-/// The disk has at least this many bytes for each byte of ballast.
-const DISK_BYTES_PER_BALLAST_BYTE: u64 = 8;
+/// A write is stored this often until it is flushed: in the log, and in a table.
+pub(super) const COPIES: u64 = 2;
 /// The bytes that a namespace counts as, besides its data. Even its smallest flush takes a block of the disk.
 pub(super) const NAMESPACE_OVERHEAD_BYTES: u64 = 4 << 10;
 
@@ -77,13 +75,13 @@ impl Core {
     /// The size that the ballast should have, if the store holds `raw_bytes` before compression.
     pub(super) fn ballast_target(&self, raw_bytes: u64, disk_bytes: u64) -> u64 {
         let stored_bytes = raw_bytes + self.trees.load().len() as u64 * NAMESPACE_OVERHEAD_BYTES;
-        let bytes = (stored_bytes * BYTES_PER_STORED_BYTE).next_power_of_two();
+        let bytes = (stored_bytes * COPIES).next_power_of_two();
         bytes.max(MIN_BYTES).min(self.max_ballast_bytes(disk_bytes))
     }
 
     /// The upper limit of the ballast, in bytes. It is the option `ballast_bytes`, plus the amount by which an
-    /// automatically sized memtable exceeds 64 MiB. Two caps apply: an eighth of the disk, and the larger of 1% of the
-    /// disk and the space for one flush.
+    /// automatically sized memtable exceeds 64 MiB. It is at most the larger of 1% of the disk and the space for one
+    /// flush.
     fn max_ballast_bytes(&self, disk_bytes: u64) -> u64 {
         let settings = &self.settings;
         let mut configured_bytes = settings.given.ballast_bytes;
@@ -97,8 +95,6 @@ impl Core {
         // The released space must suffice to log deletes and flush a memtable, or a small disk would stay full.
         let log = settings.log_segment_bytes.saturating_mul(2);
         let flush = (settings.memtable_bytes as u64 * 5 / 4).saturating_add(log);
-        configured_bytes
-            .min((disk_bytes / 100).max(flush))
-            .min(disk_bytes / DISK_BYTES_PER_BALLAST_BYTE)
+        configured_bytes.min((disk_bytes / 100).max(flush))
     }
 }

@@ -47,7 +47,7 @@ use parking_lot::Mutex;
 
 use crate::base::key::NamespaceId;
 use crate::compaction::pick::room::Room;
-use crate::core::ballast::NAMESPACE_OVERHEAD_BYTES;
+use crate::core::ballast::{COPIES, NAMESPACE_OVERHEAD_BYTES};
 use crate::core::{Core, Settings};
 use crate::tree::Levels;
 
@@ -55,8 +55,6 @@ use crate::tree::Levels;
 const MIN_FILES: u64 = 32;
 /// Memtables and files are not made smaller than this. The disk is measured at most once for so many written bytes.
 const MIN_FILE_BYTES: u64 = 1 << 20;
-/// A write is stored this often until it is flushed: in the log, and in a table.
-const COPIES: u64 = 2;
 /// The disk is measured again after this share of what may be written. A store that has less than this share of a file
 /// left for puts is at its limit.
 const SMALL_SHARE: u64 = 8;
@@ -536,7 +534,7 @@ impl Core {
 
     fn log_segment_bytes(&self) -> u64 {
         match &self.external {
-            Some(owner) => owner.log_segment_bytes.load(Ordering::Relaxed),
+            Some(owner) => owner.log_space.lock().segment_bytes,
             None => self.log().map_or(0, |log| log.segment_bytes()),
         }
     }

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use crate::base::batch::{BatchReader, Requirement};
 use crate::base::error::{Error, Result};
 use crate::base::key::{Kind, NamespaceId, SeqNo};
+use crate::base::log_space::{Headroom, LogSpace};
 use crate::base::options::MAX_NAMESPACE_BYTES;
 use crate::compaction::reclaim;
 use crate::compaction::scheduler;
@@ -617,14 +618,22 @@ impl Applier {
         scheduler::disk_full(&self.core, detail);
     }
 
-    /// Measures the disk, on which the log's owner needs room for segments of `log_segment_bytes`. Returns the size of
-    /// the puts that may still be admitted. Blocks.
-    pub fn measure_space(&self, log_segment_bytes: u64) -> u64 {
+    /// Measures the disk, which the database shares with the log. Blocks.
+    pub fn measure_space(&self, log: LogSpace) -> Headroom {
         if let Some(external) = &self.core.external {
-            let needed = &external.log_segment_bytes;
-            needed.store(log_segment_bytes, Ordering::Relaxed);
+            *external.log_space.lock() = log;
         }
-        scheduler::room::measure(&self.core).writable_bytes
+        let balance = scheduler::room::measure(&self.core);
+        if self.is_disk_full() {
+            Headroom::Full
+        } else if balance.is_at_limit() {
+            Headroom::Pending
+        } else {
+            Headroom::Left {
+                bytes: balance.writable_bytes,
+                margin_bytes: balance.margin_bytes,
+            }
+        }
     }
 
     /// Whether the flush backlog is so large that the log should accept no more entries, since applying them would only

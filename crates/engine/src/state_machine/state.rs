@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 
 use crate::base::error::{Error, Result};
 use crate::base::key::{NamespaceId, SeqNo};
+use crate::base::log_space::LogSpace;
 use crate::core::changefeed::{Committed, RecordBuffer};
 use crate::state_machine::deadlines::Deadlines;
 use crate::tree::version::edit::Applied;
@@ -187,8 +188,8 @@ pub struct External {
     pub(crate) deadlines: Mutex<BTreeMap<NamespaceId, Deadlines>>,
     /// An entry was applied partially, so the in-memory state matches no log position.
     has_failed: AtomicBool,
-    /// The size of the log's segments, for which the account of disk space leaves room.
-    pub(crate) log_segment_bytes: AtomicU64,
+    /// What the log needs of the disk, for which the account leaves room.
+    pub(crate) log_space: Mutex<LogSpace>,
 }
 
 impl External {
@@ -242,7 +243,7 @@ impl External {
             may_expire: AtomicBool::new(applied.is_some()),
             deadlines: Mutex::default(),
             has_failed: AtomicBool::new(false),
-            log_segment_bytes: AtomicU64::new(0),
+            log_space: Mutex::default(),
         })
     }
 

@@ -9,6 +9,9 @@
 //! reserve leaves space for them, so a cluster whose disks are all full recovers on its own once data is deleted. If
 //! the leader's disk is full and a majority has space, the leader transfers leadership to one of those nodes.
 //!
+//! A node that has no room for puts, but is still compacting or purging, reports the limit [`MAKING_ROOM`]. While that
+//! is the cluster's limit, writes wait in the leader's queue, as they do on a single server.
+//!
 //! Between two polls the leader admits writes for only a fraction of the free space, and then waits for the next poll.
 //! Other processes can still fill the disk faster. On a full disk the log therefore accepts only what fits in its
 //! existing segments, less a reserve for votes. A follower that has no space rejects the entries, and the leader
@@ -20,6 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_engine::{Headroom, LogSpace};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -28,7 +32,7 @@ use crate::error::Error;
 use crate::message::{Request, Response};
 use crate::node::monitoring::DISK_SPACE;
 use crate::node::writes::PendingWrite;
-use crate::node::{Inner, Leader};
+use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL};
 use crate::planted::{self, Bug};
 use crate::replicator::{Role, Status};
 use crate::transport::{Class, Peer};
@@ -38,16 +42,10 @@ use crate::types::NodeId;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Poll interval while waiting for a background log write to finish.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The leader queries the other voters on every `POLLS_PER_QUERY`th poll, and on every poll while the write limit is
-/// below `LOW_SPACE_BYTES` bytes.
-const POLLS_PER_QUERY: u32 = 3;
-const LOW_SPACE_BYTES: u64 = 1 << 30;
+/// The limit of a node whose puts must wait. No write is as small. A full disk has the limit 0.
+const MAKING_ROOM: u64 = 1;
 /// A node's write limit is 1/`SAFETY_FACTOR` of what it can write, because a peer's report may be two polls old.
 const SAFETY_FACTOR: u64 = 3;
-/// The first protocol version that supports disk space requests.
-const DISK_SPACE_VERSION: u16 = 2;
-/// Minimum interval between attempts to transfer leadership.
-const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Disk space limits of this node and of the cluster.
 #[derive(Default)]
@@ -66,6 +64,8 @@ pub(super) struct DiskSpace {
     reserved_log_bytes: Arc<AtomicU64>,
     /// The log's count of out-of-space errors at the last poll.
     shortages: AtomicU64,
+    /// Whether space was tight at the last maintenance, and nothing of the log could be purged.
+    pub(super) is_log_pinned: AtomicBool,
     /// Used only by [`Bug::StuckDiskFull`].
     was_full: AtomicBool,
 }
@@ -100,11 +100,6 @@ impl DiskSpace {
         self.voter_limits.lock().get(&voter) == Some(&0)
     }
 
-    /// Whether space is low enough that writes may soon be rejected.
-    pub(super) fn is_low(&self) -> bool {
-        self.cluster_limit.get() < LOW_SPACE_BYTES
-    }
-
     /// Whether a write of `bytes` exceeds the cluster's last known limit.
     pub(super) fn is_too_large(&self, bytes: usize) -> bool {
         bytes as u64 > self.cluster_limit.get()
@@ -123,6 +118,18 @@ impl Drop for LogReservation {
     }
 }
 
+/// The largest write that a node has space for.
+fn limit_for(headroom: Headroom) -> u64 {
+    match headroom {
+        Headroom::Full => 0,
+        Headroom::Pending => MAKING_ROOM,
+        Headroom::Left {
+            bytes,
+            margin_bytes,
+        } => margin_bytes.max(bytes / SAFETY_FACTOR),
+    }
+}
+
 /// The largest write that a majority of `voters` has space for. Unreachable voters count as full. If no majority is
 /// reachable the result is unlimited, so that writes fail for lack of a quorum and not for a full disk.
 fn quorum_limit(voters: &BTreeSet<NodeId>, limit: impl Fn(&NodeId) -> Option<u64>) -> u64 {
@@ -135,7 +142,11 @@ impl Inner {
     /// Polls this node's free space and updates its limit. Returns whether the disk is full.
     async fn poll_disk(self: &Arc<Self>) -> bool {
         let polled = self.run_blocking(|inner| {
-            let segment = inner.log.segment_bytes();
+            let is_log_pinned = inner.disk_space.is_log_pinned.load(Ordering::Relaxed);
+            let log_space = LogSpace {
+                segment_bytes: inner.log.segment_bytes(),
+                is_shrinking: inner.log.stats().segments > 1 && !is_log_pinned,
+            };
             let shortages = inner.log.out_of_space_count();
             let had_shortage = shortages > inner.disk_space.shortages.load(Ordering::Relaxed);
             let has_shortage = had_shortage || inner.log.is_out_of_space();
@@ -144,8 +155,8 @@ impl Inner {
                 // of the freed space.
                 let _ = inner.log.set_scarce(true);
             }
-            let writable_bytes = inner.machine.poll_disk(segment, has_shortage);
-            let is_full = writable_bytes.is_none();
+            let headroom = inner.machine.poll_disk(log_space, has_shortage);
+            let is_full = headroom == Headroom::Full;
             inner
                 .disk_space
                 .shortages
@@ -155,11 +166,7 @@ impl Inner {
                 .was_full
                 .fetch_or(is_full, Ordering::Relaxed);
             let is_full = is_full || was_full && planted::is(Bug::StuckDiskFull);
-            // A limit of 0 says that the disk is full.
-            let local_limit = match writable_bytes {
-                Some(bytes) if !is_full => (bytes / SAFETY_FACTOR).max(1),
-                _ => 0,
-            };
+            let local_limit = if is_full { 0 } else { limit_for(headroom) };
             inner.disk_space.local_limit.set(local_limit);
             // On failure the next poll retries.
             let _ = inner.log.set_scarce(inner.machine.is_log_scarce());
@@ -177,14 +184,8 @@ impl Inner {
             .encode()
             .into();
         let timeout = self.options.timing.election_max;
-        // Builds that do not support the request are assumed to have space.
-        let supports_protocol = |id: &NodeId| {
-            self.node_env.transport.negotiated_version(*id) >= Some(DISK_SPACE_VERSION)
-        };
-        let others = status.voters().into_iter();
-        let others: Vec<NodeId> = others
-            .filter(|id| *id != self.id && supports_protocol(id))
-            .collect();
+        let mut others = status.voters();
+        others.remove(&self.id);
         // Forget the reports of nodes that are no longer queried.
         self.disk_space
             .voter_limits
@@ -203,13 +204,11 @@ impl Inner {
             })
             .collect();
         for (id, call) in calls {
-            let Ok(answer) = call.await else { continue };
-            let limit = match Response::decode(&answer) {
-                Ok(Response::DiskSpace(bytes)) => bytes,
-                // The node has restarted with an older build.
-                _ => u64::MAX,
-            };
-            self.disk_space.voter_limits.lock().insert(id, limit);
+            if let Ok(answer) = call.await
+                && let Ok(Response::DiskSpace(limit)) = Response::decode(&answer)
+            {
+                self.disk_space.voter_limits.lock().insert(id, limit);
+            }
         }
     }
 
@@ -294,15 +293,9 @@ impl Inner {
         if !is_full {
             return None;
         }
-        // Choose only nodes that have reported free space. Otherwise leadership would rotate among full nodes. Older
-        // builds never report, so they qualify too.
-        let is_eligible = |id: &NodeId| {
-            let reports_space =
-                self.node_env.transport.negotiated_version(*id) >= Some(DISK_SPACE_VERSION);
-            voter_limits.contains_key(id) || !reports_space
-        };
+        // Choose only nodes that have reported free space. Otherwise leadership would rotate among full nodes.
         let voters = status.voters().into_iter();
-        let candidates = voters.filter(|id| *id != self.id && is_eligible(id));
+        let candidates = voters.filter(|id| *id != self.id && voter_limits.contains_key(id));
         let candidates = candidates.filter(|id| !self.has_bad_disk(*id));
         let candidates = candidates.filter(|id| limit_of(id).is_some_and(|limit| limit > 0));
         // A transfer helps only if a majority has space.
@@ -328,8 +321,24 @@ impl Inner {
         self.disk_space.is_too_large(pending.bytes()) && !pending.fits_full_disk(&self.machine.db())
     }
 
-    /// Rejects the writes for which there is no space, and returns the rest.
-    pub(super) fn reject_over_limit(&self, pending: Vec<PendingWrite>) -> Vec<PendingWrite> {
+    /// While room is being made, returns the first write that lacks space to the queue, with all that follow it.
+    fn hold_back(&self, pending: &mut Vec<PendingWrite>) {
+        if self.disk_space.cluster_limit.get() != MAKING_ROOM {
+            return;
+        }
+        let Some(first) = pending.iter().position(|it| self.lacks_space_for(it)) else {
+            return;
+        };
+        self.queue_again(pending.split_off(first));
+        // Reads wait for the empty proposals.
+        pending.extend(self.take_writes_up_to(0));
+        // Makes the proposer wait for the next poll.
+        self.disk_space.write_budget.set(0);
+    }
+
+    /// Returns the writes for which there is space. The others wait, or are rejected.
+    pub(super) fn admit_to_disks(&self, mut pending: Vec<PendingWrite>) -> Vec<PendingWrite> {
+        self.hold_back(&mut pending);
         let mut bytes = 0;
         let (accepted, refused): (Vec<_>, Vec<_>) = pending.into_iter().partition(|pending| {
             let is_refused = self.lacks_space_for(pending);
@@ -360,8 +369,7 @@ impl Inner {
 
 /// Task that monitors disk space while the node runs.
 pub(super) async fn monitor_disk_space(inner: Arc<Inner>) {
-    let mut polls = 0_u32;
-    let (mut last_transfer, mut queried_term): (Option<Instant>, _) = (None, 0);
+    let mut last_transfer: Option<Instant> = None;
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(POLL_INTERVAL).await;
         let is_full = inner.poll_disk().await;
@@ -369,20 +377,11 @@ pub(super) async fn monitor_disk_space(inner: Arc<Inner>) {
         if status.role != Role::Leader {
             continue;
         }
-        polls = polls.wrapping_add(1);
-        // A new leader has no current reports, so it queries immediately.
-        let is_new_term = std::mem::replace(&mut queried_term, status.term) != status.term;
-        if is_new_term
-            || polls.is_multiple_of(POLLS_PER_QUERY)
-            || is_full
-            || inner.disk_space.is_low()
-        {
-            inner.query_limits(&status).await;
-        }
+        inner.query_limits(&status).await;
         let Some(to) = inner.update_write_limit(&inner.status(), is_full) else {
             continue;
         };
-        if last_transfer.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL) {
+        if last_transfer.is_none_or(|at| at.elapsed() >= MAINTENANCE_INTERVAL) {
             last_transfer = Some(Instant::now());
             // If the transfer fails, a later poll retries.
             let _ = inner.hand_over(to).await;

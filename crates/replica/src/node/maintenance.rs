@@ -221,6 +221,11 @@ pub(super) async fn run_maintenance(
         let must_purge = is_full || retention.is_beyond_hard_limit(&log);
         let given_up = if must_purge { upto } else { 0 };
         learners.update(status.membership.learners().collect(), given_up);
+        let is_log_pinned = is_full && !has_grown && upto <= purged;
+        let disk_space = &inner.disk_space;
+        disk_space
+            .is_log_pinned
+            .store(is_log_pinned, Ordering::Relaxed);
         if upto > purged {
             let _ = inner.raft.trigger().purge_log(upto).await;
         }

@@ -272,7 +272,7 @@ impl Inner {
     }
 
     /// Like `take_writes`, for an entry that is full at `max_bytes`. If that is 0, takes only empty proposals.
-    fn take_writes_up_to(&self, max_bytes: usize) -> Vec<PendingWrite> {
+    pub(super) fn take_writes_up_to(&self, max_bytes: usize) -> Vec<PendingWrite> {
         if max_bytes == 0 {
             return self.writes.take_if(|pending| pending.writes.is_empty());
         }
@@ -693,7 +693,7 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                     continue;
                 }
                 inner.propose_rotation().await;
-                let pending = inner.reject_over_limit(inner.take_writes_up_to(max_bytes));
+                let pending = inner.admit_to_disks(inner.take_writes_up_to(max_bytes));
                 if let Some(draft) = inner.validate(pending) {
                     inner.propose_entry(draft).await;
                 }
@@ -706,9 +706,10 @@ pub(super) async fn propose(inner: Arc<Inner>) {
                 }
                 // The leader accepts or rejects a request as a whole. When space is low, send deletes separately,
                 // because they must not be rejected for a full disk.
+                let is_space_low = inner.disk_space.is_too_large(inner.options.queue_bytes);
                 let (deletes, others): (Vec<_>, Vec<_>) =
                     pending.into_iter().partition(|pending| {
-                        inner.disk_space.is_low() && pending.fits_full_disk(&inner.machine.db())
+                        is_space_low && pending.fits_full_disk(&inner.machine.db())
                     });
                 inner.forward_writes(&peer, deletes);
                 // Send conditional writes separately. The leader may delay their request to read keys from disk, and

@@ -154,7 +154,9 @@ pub(super) fn settle(core: &Arc<Core>) {
     work.room.flushed_at = None;
     work.room.exhausted_at = Some(core.written_bytes());
     drop(work);
-    if balance.is_at_limit() {
+    let external = core.external.as_ref();
+    let is_log_shrinking = external.is_some_and(|owner| owner.log_space.lock().is_shrinking);
+    if balance.is_at_limit() && !is_log_shrinking {
         declare_full(core, "no more space can be freed");
     }
     core.work_done.notify_all();

@@ -2,17 +2,21 @@
 
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_io::fs::fault::{Fault, OpKind, Rule};
 use firn_io::fs::{Fs, OpenMode};
 use firn_io::rng::Rng;
-use firn_replica::{Error, MemberChange, Replicator, Role};
+use firn_replica::request_id::REPLY_NAMESPACE;
+use firn_replica::tasks::join_all;
+use firn_replica::{Error, MemberChange, Replicator, Role, Write};
 use firn_sim::cluster::{Settings, delete_range, member, put};
 use firn_sim::recovery_checks;
 use firn_testkit::size::sized;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::disks::snapshots::random_put;
 use crate::scenarios::{
     booted, booted_with, change, fill, finish, follower_of, load, promote, simulate,
 };
@@ -133,8 +137,10 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
         let refused = loop {
             number += 1;
             assert!(number < 2000, "the disks never filled up");
-            if let Err(error) = put_one(number).await {
-                break error;
+            match put_one(number).await {
+                // The short timeout can end while the nodes are still purging their logs.
+                Ok(_) | Err(Error::Overloaded) => {}
+                Err(error) => break error,
             }
         };
         assert!(matches!(refused, Error::DiskFull), "{refused:?}");
@@ -167,6 +173,59 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
             assert_eq!(cluster.node(id).status().failure, None);
         }
         cluster.settle().await.unwrap();
+    });
+}
+
+/// Slow background jobs bring the nodes to their limit again and again, although the data fits.
+#[test]
+fn writers_wait_while_a_cluster_makes_room() {
+    const DISK_BYTES: u64 = 48 << 20;
+    const BURST: u32 = 8;
+    const LARGE_VALUE_BYTES: usize = 100_000;
+    const LIVE_KEYS: u64 = 200;
+    simulate(async {
+        let settings = Settings {
+            memtable_bytes: 4 << 20,
+            segment_bytes: 1 << 20,
+            log_bytes: 256 << 20,
+            request_timeout: Duration::from_secs(20),
+            compare_every: u64::MAX,
+            ..Settings::default()
+        };
+        let (mut cluster, leader) = booted_with(7, 3, settings).await;
+        for machine in cluster.machines.values() {
+            machine.disk.set_capacity(DISK_BYTES);
+            machine.work_ms.store(100, Ordering::Relaxed);
+        }
+        let node = cluster.node(leader);
+        for round in 0..100 {
+            let mut burst = Vec::new();
+            for _ in 0..BURST {
+                let key = cluster.rng.below(LIVE_KEYS) as u32;
+                burst.push(node.propose(random_put(&mut cluster.rng, key, LARGE_VALUE_BYTES)));
+            }
+            for written in join_all(burst).await {
+                assert!(written.is_ok(), "round {round}: {written:?}");
+            }
+        }
+    });
+}
+
+/// A follower's first command needs the namespace for its reply, even if that command only deletes.
+#[test]
+fn full_disks_accept_the_namespace_for_replies() {
+    simulate(async {
+        let (cluster, leader) = booted_with(8, 3, Settings::default()).await;
+        let node = cluster.node(follower_of(&cluster, leader));
+        for machine in cluster.machines.values() {
+            // Everything is in use once the nodes have given up their ballast and their spare segments.
+            machine.disk.set_capacity(machine.disk.used_bytes());
+        }
+        sleep(Duration::from_secs(5)).await;
+        let refused = node.propose(Write::create_namespace("orders")).await;
+        assert!(matches!(refused, Err(Error::DiskFull)), "{refused:?}");
+        let created = node.propose(Write::create_namespace(REPLY_NAMESPACE));
+        created.await.unwrap();
     });
 }
 
