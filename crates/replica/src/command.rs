@@ -390,10 +390,12 @@ impl Write {
         }
     }
 
-    /// Whether the write only deletes, apart from the [small results](full_disk) that make it safe to repeat.
+    /// Whether the write only deletes, apart from the [small results](full_disk) that make it safe to repeat, or
+    /// creates a namespace for such results.
     fn only_deletes(&self, db: &Db) -> bool {
         let parsed = match self.parse() {
             Some(Parsed::Drop(_)) => return true,
+            Some(Parsed::Create(name)) => return full_disk::RESULT_NAMESPACES.contains(&name),
             Some(parsed) => parsed,
             None => return false,
         };
