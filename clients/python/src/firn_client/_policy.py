@@ -1,7 +1,7 @@
 """The retry policy: whether, where and when a call is attempted again. All times are in seconds.
 
-This is a state machine without I/O, clocks or randomness of its own. The clients in all languages implement the table
-under "The retry policy" in docs/reference/clients.md, and run the vectors in policy.json.
+This is a state machine without I/O, clocks or randomness of its own. The clients in all languages implement the rules
+at the top of crates/client/src/transport/policy.rs, and run the vectors in policy.json.
 
 The hard case is a write whose reply is lost: it is *in doubt*. It is sent again only with the same idempotency key, and
 ends with its stored result or with an unknown outcome. For example, the first attempt is applied but its reply is lost,

@@ -1,4 +1,7 @@
 //! Limits the retries that add load to a struggling server, over all calls of a client.
+//!
+//! Those are the retries after overload, silence, `deadline_exceeded` or a gateway's refusal. A client can make a burst
+//! of 60. After that, it makes ten per second, plus one for every ten successful calls.
 
 use std::time::Duration;
 

@@ -10,6 +10,17 @@
 //!
 //! For example, 60 slow scans hold all connections, and 1,000 more wait. A get still begins at once, by rule 3. Further
 //! gets follow it, and also get every second connection that a scan frees, by rule 2.
+//!
+//! By rule 3, a client can exceed `connections` by one for each queue. Probes, watches, mirrors and waits for locks do
+//! not queue: they have connections of their own. The clients in all languages have these queues.
+//!
+//! A shard that is down delays the calls for other shards only briefly:
+//!
+//! | A call for that shard | Holds a connection |
+//! |---|---|
+//! | in a group | No. It is refused at once, and retried later. |
+//! | sent alone | Yes, so such calls can fill their queue. After 2 s, the server refuses all but eight of them. |
+//! | a batch that writes in several shards | Yes, for up to `cluster.request_timeout`. |
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

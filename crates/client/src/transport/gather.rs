@@ -8,6 +8,17 @@
 //! For example, 1,000 tasks each call `get`. The first four go alone. The fifth opens a group, and the next 255 join
 //! it. The rest fill three more groups, so eight requests carry all calls.
 //!
+//! In the clients of all languages, these calls are sent alone:
+//!
+//! | Calls | For how long |
+//! |---|---|
+//! | everything but `get`, `put`, `delete` and some calls of locks | always |
+//! | a put of 4 KiB or more, a call with a key above 1 KiB, a get at a snapshot | always |
+//! | a write whose key a transaction has reserved | for the rest of that call |
+//! | gets, after one has found a value above 16 KiB | until one finds a smaller value |
+//! | all calls, after a group was refused as a whole, as by a proxy | 10 s |
+//! | all calls, after a `rate_limited` of the store | 10 s |
+//!
 //! # Invariants
 //!
 //! 1. Each group has a task of its own, so no call depends on another call's future being polled.

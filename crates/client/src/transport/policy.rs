@@ -35,6 +35,38 @@
 //! A server may be unable to store an idempotency key, for example on a full disk. If the client has generated that
 //! key, and the write is not in doubt, the write is sent again without it.
 //!
+//! # What follows an attempt
+//!
+//! A call is *certain* until an attempt of a write may have been applied. To *move on* is to retry at the next address.
+//!
+//! | The attempt ends with | A certain call | A write in doubt |
+//! |---|---|---|
+//! | `no_response`, `outcome_unknown`, `deadline_exceeded` | moves on; a write is now in doubt | moves on |
+//! | `unreachable`, `shutting_down`, `no_leader`, `not_leader`, `wrong_shard` | moves on | moves on |
+//! | `overloaded`, `too_many_connections` | moves on | moves on |
+//! | `log_poisoned`, `version_too_old` | moves on, and gives up after one such error for each address | the same |
+//! | `rate_limited`, `key_locked` | backs off, and retries at the same address | the same |
+//! | `unknown_parameter` or `unsupported`, with a random key | is sent again at once, without the key | gives up |
+//! | `condition_failed`, `wrong_type`, `invalid_argument` | fails with that error | the same: it is the stored result |
+//! | any other error | gives up | gives up |
+//!
+//! A certain call that gives up fails with its last error, and a write in doubt with an unknown outcome. A call also
+//! gives up if its deadline would pass during the backoff. After a refusal, there must also be time for an attempt as
+//! long as the refused one.
+//!
+//! * **Moving on.** New calls begin at the next address too. After a `no_leader` for one call of a group, they follow
+//!   only when that call has succeeded elsewhere.
+//! * **Groups.** Each write has its own idempotency key, so each call retries by itself, in another group or alone. If
+//!   a whole group fails, its calls retry together, and take one token of the budget.
+//! * **Gateways.** A 429 from a proxy counts as `rate_limited`, and a 503 as `no_response`. After either, the retry
+//!   takes a token, its backoff is at least the seconds of `Retry-After`, and the calls of a group stay in groups. The
+//!   `Retry-After` of a 503 is ignored if it is over half of the call's remaining time.
+//! * **Busy nodes.** A node that is too busy to read a request cannot confirm it to a probe, and so looks silent. Once
+//!   one attempt has timed out, later attempts therefore wait for as long as the node answers probes at all.
+//! * **Renewals of locks** must reach a working node before the lock expires, so they fail over sooner. Their silence
+//!   limit is a twentieth of the TTL, between 0.5 s and 3 s. After silence, they retry almost at once. The rule for
+//!   busy nodes does not apply, because behind a load balancer another node may answer the probe.
+//!
 //! # Example
 //!
 //! A put with the idempotency key K, the addresses A and B, and a deadline of 30 s:
@@ -58,8 +90,8 @@
 //! 3. An idempotency key that the caller has chosen is never left out.
 //!
 //! The policy is a state machine without I/O, clocks or randomness of its own. It stores nothing, so a crash of the
-//! client loses a generated key. The clients in all languages implement the table under "Failover and retries" in the
-//! manual, and run the same test vectors. Only the Rust client has counted retries and `may_apply_twice`.
+//! client loses a generated key. The clients in all languages implement what this comment says, and run the vectors in
+//! `tests/clients/packages/policy.json`. Only the Rust client has counted retries and `may_apply_twice`.
 
 #[cfg(test)]
 mod tests;
