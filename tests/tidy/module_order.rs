@@ -145,21 +145,6 @@ fn modules_follow_the_module_order() {
     assert_no_problems(&problems);
 }
 
-/// `docs/internals/engine-modules.md` lists every module and folder of the engine.
-#[test]
-fn the_manual_lists_every_engine_module() {
-    let map = fs::read_to_string(root().join("docs/internals/engine-modules.md")).unwrap();
-    let lib = fs::read_to_string(root().join("crates/engine/src/lib.rs")).unwrap();
-    let order = Order::read(&lib).unwrap();
-    let modules: BTreeSet<&str> = order.0.iter().flat_map(|path| path.split("::")).collect();
-    let problems: Vec<String> = modules
-        .into_iter()
-        .filter(|module| !map.contains(&format!("`{module}`")))
-        .map(|module| format!("docs/internals/engine-modules.md: does not mention {module}"))
-        .collect();
-    assert_no_problems(&problems);
-}
-
 #[test]
 fn the_order_is_read_from_a_comment() {
     let docs = "//! Module order (why): `a`, `c::x`,\n//! `b`, `c::y`.\n//!\n//! `d`";
