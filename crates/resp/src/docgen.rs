@@ -81,19 +81,16 @@ pub fn page() -> String {
     for (group, title) in GROUPS {
         let _ = write!(
             page,
-            "\n### {title}\n\n| Command | Permission | Since | Description |\n|---|---|---|---|\n"
+            "\n### {title}\n\n| Command | Permission | Description |\n|---|---|---|\n"
         );
         for command in commands().filter(|c| c.group == *group) {
             let name = command.name.to_uppercase().replace('|', " ");
             let syntax = command.syntax.replace('|', "\\|");
             let space = if syntax.is_empty() { "" } else { " " };
-            let need = need(command);
-            let since = command.since;
+            // The page says once that a permission is on the keys, unless a row names something else.
+            let need = need(command).to_string().replace(" on the keys", "");
             let summary = command.summary;
-            let _ = writeln!(
-                page,
-                "| `{name}{space}{syntax}` | {need} | {since} | {summary} |"
-            );
+            let _ = writeln!(page, "| `{name}{space}{syntax}` | {need} | {summary} |");
         }
     }
     page
