@@ -11,6 +11,9 @@ use crate::http::openapi::schemas::schemas;
 pub fn http_page() -> String {
     let mut page = String::from(include_str!("introduction.txt"));
     page.push_str("\n## Routes\n\n");
+    page.push_str(
+        "Unless a reply names another body, that of an error is a [`Problem`](#problem).\n\n",
+    );
     for operation in OPERATIONS {
         let namespaced_path = if has_namespaced_route(operation.path) {
             " (also under `/v1/ns/{ns}`)"
@@ -40,7 +43,8 @@ pub fn http_page() -> String {
             page.push_str(&format!("Body: {}.\n\n", body_name(body)));
         }
         for (status, help, body) in operation.replies {
-            let body = if body.is_empty() {
+            // The introduction to the routes says that an error has a `Problem`.
+            let body = if body.is_empty() || *body == "Problem" {
                 String::new()
             } else {
                 format!(" Body: {}.", body_name(body))
@@ -62,7 +66,7 @@ pub fn http_page() -> String {
 
 /// The section that lists the fields of each JSON body.
 fn bodies() -> String {
-    let mut section = String::from("\n## Bodies\n");
+    let mut section = String::from("\n## Bodies\n\nRequired fields are in bold.\n");
     for (name, schema) in schemas().as_object().into_iter().flatten() {
         section.push_str(&format!("\n### {name}\n\n"));
         if let Some(example) = example_of(name) {
@@ -72,15 +76,13 @@ fn bodies() -> String {
             section.push_str(&format!("Type: {}.\n", type_name(schema)));
             continue;
         };
-        section.push_str("| Field | Type | Required |\n|---|---|---|\n");
+        section.push_str("| Field | Type |\n|---|---|\n");
         for (field, kind) in fields {
             let mut required_fields = schema["required"].as_array().into_iter().flatten();
             let is_required = required_fields.any(|required| required == field);
-            let required = if is_required { "yes" } else { "" };
-            section.push_str(&format!(
-                "| `{field}` | {} | {required} |\n",
-                type_name(kind)
-            ));
+            let bold = if is_required { "**" } else { "" };
+            let kind = type_name(kind);
+            section.push_str(&format!("| {bold}`{field}`{bold} | {kind} |\n"));
         }
     }
     section
