@@ -857,6 +857,39 @@ mod privileged {
         start_and_run("full disk", cluster, fill_disk);
     }
 
+    /// The first node is the hard case, because with an empty log it would otherwise found a new cluster.
+    #[test]
+    #[ignore = "needs root: cargo xtask cluster --privileged"]
+    fn a_node_returns_without_room_for_two_copies() {
+        const KEYS: u64 = 300;
+        const VALUE_BYTES: usize = 256 << 10;
+        let value = |round: u64, key: u64| {
+            let mut value = vec![0; VALUE_BYTES];
+            Rng::new(round * KEYS + key).fill_bytes(&mut value);
+            value
+        };
+        let mut cluster = Cluster::on_loopback();
+        cluster.mount_disks("128m");
+        cluster.add_flags(&["--cluster-log-bytes", "16MiB"]);
+        cluster.start_all();
+        for round in 0..2 {
+            for key in 0..KEYS {
+                cluster.nodes[1].put(&key.to_string(), &value(round, key));
+            }
+            if round == 0 {
+                cluster.stop(0);
+            }
+        }
+
+        cluster.start(0, &[]);
+        let node = &cluster.nodes[0];
+        node.wait_for_log_text("starting again without data");
+        cluster.wait_until_all_ready();
+        for key in 0..KEYS {
+            assert!(node.get(&key.to_string()) == value(1, key), "key {key}");
+        }
+    }
+
     #[test]
     #[ignore = "needs root: cargo xtask cluster --privileged"]
     fn isolated_leader() {
