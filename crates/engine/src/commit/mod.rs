@@ -19,9 +19,8 @@
 //! 2. *Order.* Without the lock, the writer reads the keys of its conditions (`conditions`) and, unless it joins a
 //!    group, finds its insert positions (`plan`). Under the commit lock, it checks that no other thread's transaction
 //!    has reserved all keys (`admission`), and checks its conditions and read set (`validate`). Then it assigns
-//!    sequence numbers, appends one WAL record and inserts the operations (`insert`). The append is a copy into a
-//!    mapped segment. If the WAL is synced often, it is instead one system call for a buffered or large batch, and
-//!    otherwise a copy into a buffer that step 3 writes.
+//!    sequence numbers, appends one WAL record and inserts the operations (`insert`). A small `sync` batch is
+//!    copied into a buffer that step 3 writes. Any other is copied into a mapped segment, or takes one system call.
 //! 3. *Sync.* Outside the lock, a `sync` writer syncs the WAL for all earlier writers, or waits for the thread that
 //!    does.
 //! 4. *Publish.* The published number advances in sequence order, up to the first `sync` batch that is not durable yet.
@@ -36,6 +35,9 @@
 //! Where it would have to wait, it fails with [`Error::Overloaded`], and nothing is written. The exception is a `sync`
 //! write that joins a group: it still waits for that group, the lock and a WAL segment. Under the guard, such a write
 //! fails at once with [`Error::WouldWait`], and so does a condition that needs a disk read or a sync.
+//!
+//! Under the guard, a submitted `sync` batch of any size goes into the WAL's buffer, so a frozen file system does not
+//! block the thread. A buffered batch must be in the kernel when it is published, so its append can block.
 //!
 //! # Example
 //!
@@ -75,6 +77,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use firn_io::nowait;
 use firn_io::wal::{Entry, Log, Lsn};
 
 use crate::base::batch::{Commit, WriteBatch};
@@ -511,11 +514,14 @@ impl Core {
                 .iter()
                 .all(|part| part.len() < EARLY_SYNC_BYTES)
         };
-        if sync
-            && is_small()
-            && let Some(end) = log.append_for_sync(&[record], use_reserve)?
-        {
-            return Ok(Some(end));
+        // A large record is not worth a copy into the log buffer, unless this thread must stay away from the file.
+        if sync && (is_small() || nowait::is_active()) {
+            if if_no_segment == IfNoSegment::Request {
+                return log.try_append_for_sync(&[record], use_reserve);
+            }
+            if let Some(end) = log.append_for_sync(&[record], use_reserve)? {
+                return Ok(Some(end));
+            }
         }
         match if_no_segment {
             IfNoSegment::Request => log.try_append_many(&[record], use_reserve),
@@ -631,7 +637,8 @@ impl Core {
 
     /// Waits until readers see every write so far.
     pub(crate) fn publish_all(&self) -> Result<()> {
-        let waiting = self.commit_lock().unpublished.needs();
+        let may_wait = !nowait::is_active();
+        let waiting = self.lock_to_write(may_wait)?.unpublished.needs();
         let Some(lsn) = waiting else { return Ok(()) };
         file_reader::check_may_wait()?;
         self.sync_log(self.log()?, lsn)

@@ -50,7 +50,10 @@ impl Core {
     /// Takes the commit lock. Gives up and returns `None` if the current holder is waiting for the disk.
     #[inline]
     pub(crate) fn commit_lock_unless_on_disk(&self) -> Option<CommitGuard<'_>> {
-        let is_on_disk = || self.commit_waits_for_disk.load(Ordering::Relaxed);
+        let is_on_disk = || {
+            self.commit_waits_for_disk.load(Ordering::Relaxed)
+                || self.log().is_ok_and(|log| log.is_append_stalled())
+        };
         let pass = self.gate.enter_unless(POLL_INTERVAL, &is_on_disk)?;
         Some(self.lock_behind(pass))
     }

@@ -236,8 +236,8 @@ impl Scan {
     }
 
     /// Finds the end of the deleted range that begins at `start`, and records the range. Does nothing and returns
-    /// `false` if another scan is doing such a search, or if a range is already recorded here. In that case this scan
-    /// was unable to use the recorded range, and a search would only find it again.
+    /// `false` if another scan is doing such a search, if a writer waits for the disk, or if a range is already
+    /// recorded here. In the last case this scan was unable to use that range, and a search would only find it again.
     fn discover_range(&self, start: &[u8]) -> bool {
         let now_ms = self.core.expiry_horizon.current_ms();
         if self.tree.voids.is_known(self.inner.position(), now_ms) {
@@ -252,7 +252,7 @@ impl Scan {
 
     fn begin_probe(&self, start: &[u8]) -> Option<RangeProbe<'_>> {
         let reverse = self.inner.view().reverse;
-        let commit = self.core.commit_lock();
+        let commit = self.core.commit_lock_unless_on_disk()?;
         let seqno = commit.last_seqno;
         // Pin the tree state under the commit lock, so that it holds every put up to `seqno`. A key that is missing
         // from it was then either deleted at or before `seqno`, or expired before the time that is read below.

@@ -1211,7 +1211,7 @@ pub(crate) fn stats(core: &Core) -> WatchStats {
     let newest = core.snapshots.published().0;
     let mut kept_bytes = 0;
     if let (Ok(log), Some(start)) = (core.log(), core.versions.log_start()) {
-        let segments = log.segments();
+        let segments = log.sample_segments();
         let kept = segments
             .iter()
             .filter(|segment| segment.0 < start.segment());

@@ -12,7 +12,7 @@
 //!
 //! 1. [`Log::append`] frames the record and copies it into the memory mapping of the current segment. It uses a write
 //!    system call instead if the record is large, the log is synced often, or files cannot be mapped. The record now
-//!    survives a process crash. [`Log::append_for_sync`] leaves that system call to step 3, which makes one for all.
+//!    survives a process crash. [`Log::append_for_sync`] leaves the write to step 3, which makes one for all.
 //! 2. If the record does not fit, the log first writes an end frame that names the next segment, then switches to that
 //!    segment, which was prepared in the background.
 //! 3. [`Log::sync_to`] makes the record durable. One thread syncs for all waiters: it captures the end of the log,

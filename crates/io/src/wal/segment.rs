@@ -384,10 +384,40 @@ impl Segment {
     }
 
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        match &self.map {
-            Some(map) if bytes.len() < MIN_SYSCALL_BYTES && map.try_write(offset, bytes) => Ok(()),
-            _ => self.file.write_at(bytes, offset),
+        write_to(&*self.file, self.map.as_deref(), offset, bytes)
+    }
+
+    pub(crate) fn writer(&self) -> SegmentWriter {
+        SegmentWriter {
+            file: Arc::clone(&self.file),
+            map: self.mapping(),
         }
+    }
+}
+
+/// Writes to a segment without borrowing it.
+#[derive(Debug)]
+pub(crate) struct SegmentWriter {
+    file: Arc<dyn File>,
+    map: Option<Arc<dyn MappedFile>>,
+}
+
+impl SegmentWriter {
+    pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
+        write_to(&*self.file, self.map.as_deref(), offset, bytes)
+    }
+}
+
+#[inline]
+fn write_to(
+    file: &dyn File,
+    map: Option<&dyn MappedFile>,
+    offset: u64,
+    bytes: &[u8],
+) -> Result<()> {
+    match map {
+        Some(map) if bytes.len() < MIN_SYSCALL_BYTES && map.try_write(offset, bytes) => Ok(()),
+        _ => file.write_at(bytes, offset),
     }
 }
 

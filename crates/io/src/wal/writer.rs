@@ -18,8 +18,10 @@
 //!
 //! * *Rarely synced:* the file is memory-mapped if possible, so that a small append is a copy without a system call.
 //! * *Synced often* (at least once per 256 KiB): the file is recycled or zero-filled, so that syncs write no metadata.
-//!   Appends use system calls. Only `append_for_sync` may leave its records in memory, so that the next sync writes
-//!   them together (see `gather`). Until then, a process crash loses them.
+//!   Appends use system calls.
+//!
+//! In both cases [`Log::append_for_sync`] may leave its records in memory, so that the next sync writes them together
+//! (see `gather`). Until then, a process crash loses them.
 //!
 //! The log switches to the next segment if a record does not fit, or if the current segment was prepared for rare syncs
 //! and syncs have become frequent. A switch normally requests a background sync.
@@ -93,10 +95,10 @@ use crate::wal::segment::{
     END_RESERVE_BYTES, FIRST_SEGMENT_BYTES, FileName, MIN_SYSCALL_BYTES, Pool,
     SEGMENT_HEADER_BYTES, Segment, SegmentFile, SpareStats,
 };
-use crate::wal::writer::gather::{WriteOrder, WriteTime};
+use crate::wal::writer::gather::{Gathered, WriteOrder, WriteTime};
 use crate::wal::writer::next::{AfterNext, EarlySwitch, Next, Request, Room};
 use crate::wal::writer::rewrite::Rewrites;
-use crate::wal::writer::stall::{LOCK_TIMEOUT, StallWatch};
+use crate::wal::writer::stall::StallWatch;
 use crate::wal::writer::sync::SyncState;
 
 /// Appends up to this size are assembled in a buffer and written at once.
@@ -229,8 +231,8 @@ struct Inner {
     /// `upkeep`).
     upkeep_due_bytes: u64,
     scratch: Vec<u8>,
-    /// The log buffer: frames that end at `position` and have not been written to the file yet (see `gather`).
-    gathered: Vec<u8>,
+    /// The frames that have not been written to the files yet (see `gather`).
+    gathered: Gathered,
 }
 
 struct Shared {
@@ -270,6 +272,8 @@ struct Shared {
     stall_watch: Mutex<StallWatch>,
     /// What [`Log::stats`] returned last.
     last_stats: Mutex<LogStats>,
+    /// What [`Log::sample_segments`] returned last.
+    last_segments: Mutex<Vec<(u32, u64)>>,
 }
 
 /// An open log. A directory must have only one `Log`, which the caller ensures by locking the directory.
@@ -404,10 +408,15 @@ impl Log {
     /// Like [`Log::append_many`], but does not wait for a segment. If none is ready for these records, appends nothing
     /// and returns `None`. A background job then prepares one, so that a later call succeeds or gets that job's error.
     ///
+    /// Also returns `None` if the records would have to wait for a sync whose write has stalled.
+    ///
     /// # Errors
     /// Fails like [`Log::append`].
     #[inline]
     pub fn try_append_many(&self, entries: &[Entry<'_>], use_reserve: bool) -> Result<Option<Lsn>> {
+        if !self.shared.wait_for_gathered_write() {
+            return Ok(None);
+        }
         self.append_in(Room::Request, WriteTime::Now, entries, use_reserve)
     }
 
@@ -433,7 +442,13 @@ impl Log {
             return Err(invalid("append", &shared.dir, detail));
         }
         let total = frame_bytes(payload_bytes);
-        let prepared = shared.make_room(Room::Prepare, total, use_reserve, &mut false);
+        let prepared = shared.make_room(
+            Room::Prepare,
+            WriteTime::Now,
+            total,
+            use_reserve,
+            &mut false,
+        );
         prepared.map(drop)
     }
 
@@ -464,7 +479,8 @@ impl Log {
             }
         }
         let mut switched = false;
-        let Some(mut inner) = shared.make_room(room, total, use_reserve, &mut switched)? else {
+        let Some(mut inner) = shared.make_room(room, time, total, use_reserve, &mut switched)?
+        else {
             return Ok(None);
         };
         if let Err(error) = shared.write_frames(&mut inner, entries, time) {
@@ -472,13 +488,13 @@ impl Log {
             return Err(shared.fail_write(inner, entries.iter().map(len_of), error));
         }
         let end = inner.end();
-        // After a segment switch in a frequently synced log, the background sync covers the new segment too. The next
-        // writer then waits for one sync instead of two.
-        let often_synced = inner.current.is_written;
+        // After a segment switch, the background sync covers the new segment too if a writer is likely to wait for it.
+        // That writer then waits for one sync instead of two.
+        let expects_sync = inner.current.is_written || time == WriteTime::NextSync;
         let jobs = inner.take_due_jobs(shared);
         drop(inner);
         shared.start_jobs(jobs);
-        if switched && often_synced {
+        if switched && expects_sync {
             self.request_sync();
         } else if switched && shared.options.sync_filled {
             self.request_sync_of_filled(end.segment());
@@ -648,6 +664,9 @@ impl Log {
                     Some(&oldest) if oldest.number < lsn.segment() && !inner.closed => {
                         let is_synced =
                             unsynced.is_none_or(|segment| segment.header.number > oldest.number);
+                        if !is_synced && oldest.number <= inner.gathered.last_ended {
+                            return Ok(removed);
+                        }
                         (oldest, is_synced)
                     }
                     _ => return Ok(removed),
@@ -685,7 +704,21 @@ impl Log {
 
     /// The number and file size of each live segment, oldest first. The last one is the current segment.
     pub fn segments(&self) -> Vec<(u32, u64)> {
-        let inner = self.shared.inner.lock();
+        self.list_segments(&self.shared.inner.lock())
+    }
+
+    /// Like [`Log::segments`], for statistics. If an append waits for the disk, returns the previous call's list
+    /// instead of blocking.
+    pub fn sample_segments(&self) -> Vec<(u32, u64)> {
+        let inner = self.lock_unless_on_disk();
+        let mut last = self.shared.last_segments.lock();
+        if let Some(inner) = inner {
+            *last = self.list_segments(&inner);
+        }
+        last.clone()
+    }
+
+    fn list_segments(&self, inner: &Inner) -> Vec<(u32, u64)> {
         let current = (inner.current.header.number, inner.current.header.capacity);
         let older = inner.older.iter().map(|file| (file.number, file.bytes));
         older
@@ -713,7 +746,7 @@ impl Log {
     pub fn stats(&self) -> LogStats {
         let shared = &*self.shared;
         let spare_bytes = shared.spares.bytes.load(Ordering::Relaxed);
-        let Some(inner) = shared.inner.try_lock_for(LOCK_TIMEOUT) else {
+        let Some(inner) = self.lock_unless_on_disk() else {
             return *shared.last_stats.lock();
         };
         let older_bytes = inner.older.iter().map(|file| file.bytes).sum::<u64>();
@@ -890,7 +923,13 @@ impl Shared {
         Ok(())
     }
 
-    fn write_internal(&self, inner: &mut Inner, kind: u8, payload: &[u8]) -> Result<()> {
+    fn write_internal(
+        &self,
+        inner: &mut Inner,
+        kind: u8,
+        payload: &[u8],
+        time: WriteTime,
+    ) -> Result<()> {
         let parts: [&[u8]; 1] = [payload];
         // A marker records only the synced position. If unsynced frames precede it, another marker is needed after
         // their sync.
@@ -901,7 +940,7 @@ impl Shared {
                 kind,
                 parts: &parts,
             }],
-            WriteTime::Now,
+            time,
         )?;
         inner.is_marked = kind == KIND_MARKER && covers_all_records;
         Ok(())
@@ -920,7 +959,7 @@ impl Shared {
             .iter()
             .map(|entry| frame_bytes(len_of(entry) as u64))
             .sum();
-        let gathers = time == WriteTime::NextSync && inner.can_gather(total);
+        let gathers = time == WriteTime::NextSync && inner.current.overwrites_in_place;
         if !gathers {
             self.write_gathered(inner)?;
         }
@@ -956,7 +995,8 @@ impl Shared {
             COALESCE_SYSCALL_BYTES
         };
         if gathers {
-            encode_into(&mut inner.gathered);
+            encode_into(&mut inner.gathered.frames);
+            inner.gathered.is_in_use = true;
         } else if total <= coalesce_limit {
             let scratch = &mut inner.scratch;
             scratch.clear();

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_engine::{Commit, Db, Durability, SeqNo, WriteOptions};
-use firn_io::nowait::NoWait;
+use firn_io::nowait::{self, NoWait};
 use firn_replica::command::MAX_REQUIREMENTS;
 use firn_replica::index_marks::Coverage;
 use firn_replica::shard::{Blocker, Span};
 use firn_replica::{DiskHealth, Write, full_disk};
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::batch::Batch;
 use super::cold::{Depth, ReadPlan};
@@ -24,6 +24,8 @@ use crate::limits;
 
 /// Batches up to this many bytes are encoded on the event loop.
 pub const INLINE_WRITE_BYTES: usize = 128 << 10;
+/// The retry delay, in milliseconds, for a write that meets a change of the keys that search indexes cover.
+const COVERAGE_RETRY_MS: u64 = 1;
 
 /// How a batch is written.
 #[derive(Clone, Copy, Debug)]
@@ -290,7 +292,10 @@ fn submit_marked(
     mode: WriteMode,
 ) -> Result<firn_engine::Ticket> {
     let is_synced = mode.durability == Durability::Sync && !batch.is_empty();
-    let coverage = marking.read();
+    let coverage = match marking.try_read() {
+        Some(coverage) => coverage,
+        None => wait_for_coverage(marking)?,
+    };
     let ticket = match submit_covered(db, &coverage, batch, &mode) {
         Ok(ticket) => ticket,
         Err(error) => retry_in_reserve(db, &coverage, batch, &mode, error)?,
@@ -300,6 +305,17 @@ fn submit_marked(
         last_sync.fetch_max(ticket.commit().last.0, Ordering::Release);
     }
     Ok(ticket)
+}
+
+/// Waits for a change of the coverage to end. An event loop is refused instead, because the change waits for all writes
+/// in progress, and one of them may be waiting for the disk.
+#[cold]
+fn wait_for_coverage(marking: &RwLock<Coverage>) -> Result<RwLockReadGuard<'_, Coverage>> {
+    if nowait::is_active() {
+        let detail = "the search indexes are being changed";
+        return Err(Error::overloaded(detail, COVERAGE_RETRY_MS));
+    }
+    Ok(marking.read())
 }
 
 #[inline(always)]

@@ -2,6 +2,7 @@
 
 mod backpressure;
 mod exhaustion;
+mod frozen;
 mod paging;
 mod room;
 mod space;

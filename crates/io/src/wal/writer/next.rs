@@ -22,6 +22,7 @@ use crate::wal::segment::{
     END_RESERVE_BYTES, FIRST_SEGMENT_BYTES, GROWTH, SEGMENT_HEADER_BYTES, Segment, SegmentHeader,
     Workload,
 };
+use crate::wal::writer::gather::WriteTime;
 use crate::wal::writer::{Inner, Shared};
 
 /// The log counts as synced often with at least one sync per this many bytes. Without zero-filling, each of those syncs
@@ -192,10 +193,12 @@ impl Inner {
 
 impl Shared {
     /// Switches segments as needed until `total` bytes of frames fit into the current one, and returns the lock.
-    /// Returns `None` if that needs a step, such as waiting for a segment, that `room` does not allow.
+    /// Returns `None` if that needs a step, such as waiting for a segment, that `room` does not allow. `time` applies
+    /// to the end frame of a filled segment.
     pub(super) fn make_room(
         &self,
         room: Room,
+        time: WriteTime,
         total: u64,
         use_reserve: bool,
         switched: &mut bool,
@@ -239,7 +242,7 @@ impl Shared {
             let mut unusable = Vec::new();
             match std::mem::replace(&mut inner.next, Next::None) {
                 Next::Ready(next) if is_ready => {
-                    if let Err(error) = self.switch(&mut inner, next) {
+                    if let Err(error) = self.switch(&mut inner, next, time) {
                         let payload = std::iter::once(size_of::<u64>() as u64);
                         return Err(self.fail_write(inner, payload, error));
                     }
@@ -305,7 +308,13 @@ impl Shared {
             return Ok(());
         };
         shared.submit_to(Lane::WalPrepare, move |shared| {
-            let prepared = shared.make_room(Room::Prepare, total, use_reserve, &mut false);
+            let prepared = shared.make_room(
+                Room::Prepare,
+                WriteTime::Now,
+                total,
+                use_reserve,
+                &mut false,
+            );
             let request = match prepared.map(drop) {
                 Ok(()) => Request::None,
                 Err(error) => Request::Failed { error, use_reserve },
@@ -500,12 +509,13 @@ impl Shared {
     }
 
     /// Ends the current segment and switches to `next`. On error, `next` remains the prepared next segment.
-    fn switch(&self, inner: &mut Inner, next: Segment) -> Result<()> {
+    fn switch(&self, inner: &mut Inner, next: Segment, time: WriteTime) -> Result<()> {
         let number = u64::from(next.header.number).to_le_bytes();
-        if let Err(error) = self.write_internal(inner, KIND_END, &number) {
+        if let Err(error) = self.write_internal(inner, KIND_END, &number, time) {
             inner.next = Next::Ready(next);
             return Err(error);
         }
+        inner.gather_tail();
         let old = std::mem::replace(&mut inner.current, next);
         inner.next = match std::mem::replace(&mut inner.after_next, AfterNext::None) {
             // Cancel a queued job, so that the next preparation is based on the workload in the new segment.

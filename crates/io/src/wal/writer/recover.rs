@@ -22,6 +22,7 @@ use crate::wal::segment::{
     END_RESERVE_BYTES, FIRST_SEGMENT_BYTES, FileName, Pool, SEGMENT_HEADER_BYTES, Segment,
     SegmentFile, SpareLimits, Workload,
 };
+use crate::wal::writer::gather::Gathered;
 use crate::wal::writer::next::{AfterNext, EarlySwitch, Next, Request};
 use crate::wal::writer::sync::IDLE;
 use crate::wal::writer::upkeep::STEP_BYTES;
@@ -130,7 +131,7 @@ impl Log {
                 current_synced_bytes: 0,
                 upkeep_due_bytes: STEP_BYTES,
                 scratch: Vec::new(),
-                gathered: Vec::new(),
+                gathered: Gathered::default(),
             }),
             write_order: Mutex::default(),
             defers_jobs: AtomicBool::new(false),
@@ -148,6 +149,7 @@ impl Log {
             sync_max_micros: AtomicU64::new(0),
             stall_watch: Mutex::default(),
             last_stats: Mutex::default(),
+            last_segments: Mutex::default(),
         });
         shared.submit(Priority::Low, |shared| {
             let mut pool = shared.pool.lock();

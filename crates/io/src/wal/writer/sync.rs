@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::exec::{Lane, Priority};
 use crate::wal::record::{KIND_MARKER, Lsn, frame_bytes};
 use crate::wal::segment::{SEGMENT_HEADER_BYTES, Segment};
-use crate::wal::writer::gather::GatheredWrite;
+use crate::wal::writer::gather::WriteTime;
 use crate::wal::writer::{Shared, run};
 
 #[derive(Debug, Default)]
@@ -78,18 +78,18 @@ impl Shared {
                 .collect();
             let current = inner.current.header.number;
             let start = Lsn::new(current, SEGMENT_HEADER_BYTES as u32);
+            let gathered = self.take_gathered(&mut inner);
             if wanted <= start.0 {
-                (start, inner.segment_began.0, files, current, None)
+                (start, inner.segment_began.0, files, current, gathered)
             } else {
                 files.push(Arc::clone(&inner.current.file));
                 inner.current_synced_bytes = inner.appended_bytes;
-                let gathered = Some(self.take_gathered(&mut inner));
                 (inner.end(), inner.appended_bytes, files, current, gathered)
             }
         };
         let begin = self.env.clock.monotonic();
         self.stall_watch.lock().sync_began = Some(begin);
-        let written = gathered.map_or(Ok(()), GatheredWrite::run);
+        let written = gathered.run();
         // `files` is empty if all filled segments were retired, in which case their data is durable elsewhere.
         let result = written.and_then(|()| files.iter().try_for_each(|file| file.sync_data()));
         self.stall_watch.lock().sync_began = None;
@@ -229,14 +229,15 @@ impl Shared {
             .submit_after(delay, Priority::High, Box::new(job));
     }
 
-    /// Appends a marker that records the synced position, unless none is needed or it does not fit.
+    /// Appends a marker that records the synced position, unless none is needed or it does not fit. The caller
+    /// must sync it.
     pub(super) fn append_marker(&self) -> Result<()> {
         let mut inner = self.inner.lock();
         self.check_usable(&inner)?;
         if inner.is_marked || inner.remaining_bytes() < frame_bytes(0) {
             return Ok(());
         }
-        if let Err(error) = self.write_internal(&mut inner, KIND_MARKER, &[]) {
+        if let Err(error) = self.write_internal(&mut inner, KIND_MARKER, &[], WriteTime::NextSync) {
             return Err(self.fail_write(inner, std::iter::once(0), error));
         }
         Ok(())
