@@ -21,6 +21,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_io::exec::Priority;
+use firn_io::wal::Lsn;
 
 use crate::base::error::Result;
 use crate::base::key::SeqNo;
@@ -112,14 +113,20 @@ fn shorten(core: &Core, segment: u32, began_at: Duration) -> Result<()> {
     } else if start.map_or(log.segments().len() > 1, |start| start.segment() < segment) {
         // No memtable needs the older segments, but the manifest still starts recovery there. Their records belonged to
         // a dropped namespace, so no flush has advanced that position. Advance it with an edit of its own.
-        log.sync_to(needed_from)?;
-        let mut edit = VersionEdit::of(Vec::new());
-        edit.log_start = Some(needed_from.0);
-        edit.last_seqno = Some(core.snapshots.published());
-        core.versions.apply(edit)?;
+        start_recovery_at(core, needed_from)?;
     }
     core.trim_log()?;
     log.release_spares()?;
     core.measure_space();
+    Ok(())
+}
+
+/// Records in the manifest that recovery starts at `needed_from`, the oldest WAL position that any memtable needs.
+pub(super) fn start_recovery_at(core: &Core, needed_from: Lsn) -> Result<()> {
+    core.log()?.sync_to(needed_from)?;
+    let mut edit = VersionEdit::of(Vec::new());
+    edit.log_start = Some(needed_from.0);
+    edit.last_seqno = Some(core.snapshots.published());
+    core.versions.apply(edit)?;
     Ok(())
 }

@@ -567,6 +567,35 @@ impl Log {
         pool.keep_only_reserve()
     }
 
+    /// Ends the current segment if an oversized record has filled it, so that it can be retired without waiting for
+    /// another append. Returns whether it has. Prepares the next segment if necessary.
+    ///
+    /// # Errors
+    /// Fails like [`Log::append`].
+    pub fn end_oversized_segment(&self) -> Result<bool> {
+        let shared = &*self.shared;
+        let inner = shared.inner.lock();
+        let is_oversized = inner.current.header.capacity > self.segment_bytes();
+        let remaining_bytes = inner.remaining_bytes();
+        drop(inner);
+        if !is_oversized || remaining_bytes >= self.segment_bytes() {
+            return Ok(false);
+        }
+        let too_many_bytes = remaining_bytes + 1;
+        let mut switched = false;
+        drop(shared.make_room(
+            Room::Wait,
+            WriteTime::NextSync,
+            too_many_bytes,
+            false,
+            &mut switched,
+        )?);
+        if switched {
+            self.sync_to(self.appended())?;
+        }
+        Ok(switched)
+    }
+
     /// The number of times that the disk was too full to create a segment for an append with `use_reserve`.
     pub fn shortages(&self) -> u64 {
         self.shared.spares.shortages.load(Ordering::Relaxed)

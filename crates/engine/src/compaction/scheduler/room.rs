@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use firn_io::exec::{Lane, Priority};
 
+use crate::base::error::Result;
 use crate::base::event::Event;
 use crate::compaction::scheduler::{DISK_FULL_RETRY, complete_drops, schedule};
-use crate::compaction::survey;
+use crate::compaction::{idle_log, survey};
 use crate::core::space::Balance;
 use crate::core::{Core, WorkState};
 
@@ -145,7 +146,7 @@ pub(super) fn settle(core: &Arc<Core>) {
         if core.space.retains_log.swap(false, Ordering::Relaxed) {
             core.trim_log()?;
         }
-        Ok(())
+        free_oversized_segment(core)
     });
     let balance = core.measure_space();
     let mut work = core.work.lock();
@@ -160,6 +161,15 @@ pub(super) fn settle(core: &Arc<Core>) {
         declare_full(core, "no more space can be freed");
     }
     core.work_done.notify_all();
+}
+
+/// Frees the WAL's current segment if it was made for one large batch. A flush frees only the segments before it.
+fn free_oversized_segment(core: &Core) -> Result<()> {
+    if !core.log()?.end_oversized_segment()? {
+        return Ok(());
+    }
+    idle_log::start_recovery_at(core, core.log_needed_from(None)?)?;
+    core.trim_log()
 }
 
 /// Rotates the memtables, whose flush frees their part of the log and brings their deletes to compactions. Returns

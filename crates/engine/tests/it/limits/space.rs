@@ -326,3 +326,22 @@ fn the_ballast_has_room_for_a_table_of_each_namespace() {
     // One table for the put, and one for its delete.
     assert!(ballast_bytes(&fixture) >= 2 * NAMESPACES * DISK_BLOCK_BYTES);
 }
+
+#[test]
+fn the_wal_segment_of_a_large_put_makes_room_for_the_next() {
+    let fixture = Fixture::new(12);
+    // About what a file system leaves of a volume of 128 MiB.
+    fixture.disk.set_capacity(112 * MIB);
+    let db = fixture.open(Options::default()).unwrap();
+    let puts = [(b"first", 24 * MIB), (b"other", 32 * MIB)];
+    for (key, bytes) in puts {
+        let mut value = vec![0; bytes as usize];
+        Rng::new(bytes).fill_bytes(&mut value);
+        db.put(key, &value).unwrap();
+    }
+    let after_power_loss = Fixture::on(fixture.disk.crash(1, CrashMode::DropUnsynced), 13);
+    let db = after_power_loss.open(Options::default()).unwrap();
+    for (key, bytes) in puts {
+        assert_eq!(db.get(key).unwrap().unwrap().len() as u64, bytes);
+    }
+}

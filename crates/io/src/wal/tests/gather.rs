@@ -48,7 +48,8 @@ fn a_crash_keeps_all_records_up_to_the_last_ordinary_or_synced_one() {
         let mut rng = Rng::new(seed);
         let fs = mem();
         let fixture = fixture(fs.clone(), seed);
-        let (log, _) = open(&fixture.env, small(false)).unwrap();
+        let is_mapped = rng.one_in(2);
+        let (log, _) = open(&fixture.env, small(is_mapped)).unwrap();
         let mut all = Vec::new();
         let mut in_kernel = 0;
         let mut durable = 0;
@@ -119,4 +120,22 @@ fn a_sync_in_progress_never_overwrites_later_records() {
     log.close().unwrap();
     let expected: Vec<_> = (0..RECORDS).map(|it| it.to_le_bytes().to_vec()).collect();
     assert_eq!(payloads(&read(&fs).unwrap()), expected);
+}
+
+#[test]
+fn a_segment_is_not_retired_before_its_gathered_frames_are_written() {
+    for mapped in [false, true] {
+        let fs = mem();
+        let fixture = fixture(fs.clone(), 1);
+        let (log, _) = open(&fixture.env, small(mapped)).unwrap();
+        let first = log.appended().segment();
+        while log.appended().segment() == first {
+            if gather(&log, &[7; 300]).unwrap().is_none() {
+                log.prepare_room(300, false).unwrap();
+            }
+        }
+        assert_eq!(log.remove_before(log.appended()).unwrap(), 0);
+        log.sync_to(log.appended()).unwrap();
+        assert_eq!(log.remove_before(log.appended()).unwrap(), 1);
+    }
 }
