@@ -82,7 +82,7 @@ pub fn flush_oldest(core: &Arc<Core>, tree: &Arc<Tree>) -> Result<()> {
     if let Some(written) = written.filter(|_| oldest.memtable.has_range_tombstones()) {
         reclaim::note_covered(core, &tree.state().levels, &oldest.memtable, &written);
     }
-    let freed_bytes = tree.finish_flush(&oldest, || core.versions.current(tree.id));
+    let freed_bytes = core.install_flush(tree, &oldest);
     core.uncount_memtables(freed_bytes);
     core.overview.end_need(wal_pin.0, wal_pin.1);
     core.reshaped(tree);

@@ -219,7 +219,7 @@ fn carry_out(core: &Arc<Core>, job: &Arc<Compaction>) -> Result<()> {
             });
         }
         core.versions.apply(VersionEdit::of(ops))?;
-        tree.update(|state| state.levels = core.versions.current(tree.id));
+        core.install_levels(tree);
         core.reshaped(tree);
         core.observer.counters.trivial_moves.add(1);
         return Ok(());
@@ -236,7 +236,7 @@ fn carry_out(core: &Arc<Core>, job: &Arc<Compaction>) -> Result<()> {
                 id: file.meta.id,
             });
         core.versions.apply(VersionEdit::of(removed.collect()))?;
-        tree.update(|state| state.levels = core.versions.current(tree.id));
+        core.install_levels(tree);
         core.reshaped(tree);
         let entries = |count: fn(&TableFile) -> u64| plan.files().map(|file| count(file)).sum();
         let counters = &core.observer.counters;
@@ -295,7 +295,7 @@ fn carry_out(core: &Arc<Core>, job: &Arc<Compaction>) -> Result<()> {
     // Ignore errors in opening the outputs: readers will report them.
     let _ = core.open_ahead(levels.files(level).iter().filter(is_created));
     reclaim::know_ranges(core, levels.files(level).iter().filter(is_created));
-    tree.update(|state| state.levels = core.versions.current(tree.id));
+    core.install_levels(tree);
     core.reshaped(tree);
     // Forget the deleted ranges that scans recorded: many of their entries are gone now, and writers would have to keep
     // updating the ranges.

@@ -66,7 +66,7 @@ use crate::table::sstable::TableOptions;
 use crate::tree::schedule_state::{CompactionBacklog, ScheduleState};
 pub use crate::tree::trees::Trees;
 use crate::tree::version::set::VersionSet;
-use crate::tree::{BlobSlot, TableSlot, Tree};
+use crate::tree::{BlobSlot, Immutable, TableSlot, Tree};
 
 /// The kind of log record that holds a batch. **Stored on disk.**
 pub const RECORD_BATCH: u8 = 1;
@@ -491,6 +491,18 @@ impl Core {
             self.overview.note_retired(tree);
         }
         Ok(is_rotated)
+    }
+
+    /// Gives a tree the levels that the manifest lists for it.
+    pub(crate) fn install_levels(&self, tree: &Tree) {
+        let install = |levels| tree.update(|state| state.levels = levels);
+        self.versions.with_current(tree.id, install);
+    }
+
+    /// Like [`Core::install_levels`], and also removes the flushed memtable. Returns the bytes of memory to release.
+    pub(crate) fn install_flush(&self, tree: &Tree, flushed: &Arc<Immutable>) -> usize {
+        let install = |levels| tree.finish_flush(flushed, levels);
+        self.versions.with_current(tree.id, install)
     }
 
     /// Updates the scheduling statistics after the levels of a tree have changed.

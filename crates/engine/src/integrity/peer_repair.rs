@@ -470,7 +470,7 @@ fn rewrite(
     // Some lost tombstones are not restored, so conflict checks can no longer see every write up to `damage.newest`.
     tree.raise_horizon(damage.newest);
     core.versions.apply(VersionEdit::of(ops))?;
-    tree.update(|state| state.levels = core.versions.current(namespace));
+    core.install_levels(tree);
     core.reshaped(tree);
     tree.voids.clear();
     core.damaged.lock().remove(&damage.file);

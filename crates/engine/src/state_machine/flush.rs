@@ -142,7 +142,7 @@ fn finish(core: &Arc<Core>, external: &External, cut: &Arc<Cut>) {
         if let Some(written) = written.filter(|_| flushed.memtable.has_range_tombstones()) {
             reclaim::note_covered(core, &tree.state().levels, &flushed.memtable, &written);
         }
-        let freed_bytes = tree.finish_flush(flushed, || core.versions.current(tree.id));
+        let freed_bytes = core.install_flush(tree, flushed);
         core.uncount_memtables(freed_bytes);
         core.reshaped(tree);
         survey::after_flush(core, tree);

@@ -302,7 +302,8 @@ impl Tree {
         self.horizon.fetch_max(seqno.0, Ordering::Release);
     }
 
-    /// Applies `change` to a copy of the current state and swaps the copy in.
+    /// Applies `change` to a copy of the current state and swaps the copy in. `change` must not wait for the disk,
+    /// because a writer that rotates the memtable waits for it.
     pub fn update(&self, change: impl FnOnce(&mut TreeState)) {
         let _exclusive = self.change.lock();
         let mut state = TreeState::clone(&self.state.load());
@@ -401,14 +402,10 @@ impl Tree {
 
     /// Removes a flushed memtable and installs the levels that now hold its data. Returns the bytes to release from the
     /// memory budget.
-    pub fn finish_flush(
-        &self,
-        flushed: &Arc<Immutable>,
-        levels: impl FnOnce() -> Arc<Levels>,
-    ) -> usize {
+    pub fn finish_flush(&self, flushed: &Arc<Immutable>, levels: Arc<Levels>) -> usize {
         let mut bytes = 0;
         self.update(|state| {
-            state.levels = levels();
+            state.levels = levels;
             state
                 .immutables
                 .retain(|immutable| !Arc::ptr_eq(immutable, flushed));

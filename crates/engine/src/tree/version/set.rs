@@ -611,9 +611,21 @@ impl<T, B> VersionSet<T, B> {
 
     /// The version of a namespace; an empty one if there is no such namespace.
     pub fn current(&self, id: NamespaceId) -> Arc<Version<T, B>> {
+        self.with_current(id, |version| version)
+    }
+
+    /// Passes the version of a namespace to `install`. No edit is applied meanwhile, so versions are installed in their
+    /// order. A lock that `install` takes is not held while this call waits for a write of the manifest.
+    pub(crate) fn with_current<R>(
+        &self,
+        id: NamespaceId,
+        install: impl FnOnce(Arc<Version<T, B>>) -> R,
+    ) -> R {
         let inner = self.inner.lock();
         let tree = inner.state.namespaces.get(&id);
-        Arc::clone(tree.map_or(&inner.state.empty, |tree| &tree.version))
+        install(Arc::clone(
+            tree.map_or(&inner.state.empty, |tree| &tree.version),
+        ))
     }
 
     /// All namespaces, in ID order.

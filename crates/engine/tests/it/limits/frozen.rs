@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Barrier, RwLock};
 use std::time::Duration;
 
 use firn_engine::{Db, Error, Options, Result, Ticket, WriteBatch, WriteOptions};
@@ -28,6 +28,7 @@ struct Writes {
 
 struct World {
     fixture: Fixture,
+    faults: Arc<FaultFs>,
     db: Db,
     writes: Arc<Writes>,
 }
@@ -41,12 +42,12 @@ fn options(is_mapped: bool) -> Options {
 }
 
 impl World {
-    fn new(is_mapped: bool) -> Self {
+    fn new(options: Options) -> Self {
         let disk = MemFs::new();
         let faults = Arc::new(FaultFs::new(Arc::new(disk.clone()), 1));
         faults.set_overwrites_in_place(true);
         let fixture = Fixture::with_fs(disk, faults.clone(), 1);
-        let db = fixture.open(options(is_mapped)).unwrap();
+        let db = fixture.open(options).unwrap();
         fixture.step(u64::MAX);
         let writes = Arc::new(Writes::default());
         let seen = Arc::clone(&writes);
@@ -63,6 +64,7 @@ impl World {
         }));
         Self {
             fixture,
+            faults,
             db,
             writes,
         }
@@ -108,7 +110,7 @@ impl World {
 fn a_guarded_sync_write_touches_no_file() {
     for is_mapped in [false, true] {
         for value_bytes in [3_000, 100_000] {
-            let world = World::new(is_mapped);
+            let world = World::new(options(is_mapped));
             let keys = 3 * SEGMENT_BYTES / value_bytes as u64;
             let mut last = None;
             for key in 0..keys {
@@ -138,7 +140,7 @@ fn a_guarded_sync_write_touches_no_file() {
 #[test]
 fn a_blocked_sync_holds_up_no_guarded_writer() {
     for is_mapped in [false, true] {
-        let world = World::new(is_mapped);
+        let world = World::new(options(is_mapped));
         let first = {
             let _guard = NoWait::enter();
             world.submit(0, 10, &WriteOptions::sync()).unwrap()
@@ -159,7 +161,7 @@ fn a_blocked_sync_holds_up_no_guarded_writer() {
 
 #[test]
 fn a_blocked_append_holds_up_no_guarded_thread() {
-    let world = World::new(true);
+    let world = World::new(options(true));
     let db = &world.db;
     db.put(b"cached", b"value").unwrap();
     // The statistics list the WAL's segments only after a flush.
@@ -180,12 +182,45 @@ fn a_blocked_append_holds_up_no_guarded_thread() {
 
 #[test]
 fn a_blocked_sync_marker_holds_up_no_guarded_writer() {
-    let world = World::new(true);
+    let world = World::new(options(true));
     world.db.put(b"key", b"value").unwrap();
     world.db.sync().unwrap();
     world.fixture.clock.advance(Duration::from_secs(1));
     let write_marker = || world.fixture.step(u64::MAX);
     world.while_frozen(write_marker, || {
         drop(world.submit(0, 10, &WriteOptions::sync()).unwrap());
+    });
+}
+
+#[test]
+fn a_blocked_manifest_holds_up_no_rotation() {
+    const MEMTABLE_BYTES: usize = 256 << 10;
+    let world = World::new(Options {
+        memtable_bytes: Some(MEMTABLE_BYTES),
+        ..options(true)
+    });
+    let db = &world.db;
+    db.put(b"key", b"value").unwrap();
+    // The flush pauses after its edit of the manifest, when it opens its table.
+    let turn = Arc::new(Barrier::new(2));
+    let flush_turn = Arc::clone(&turn);
+    let has_paused = AtomicBool::new(false);
+    world.faults.set_after_hook(Box::new(move |_, op| {
+        let is_table = op.path.extension() == Some("sst".as_ref());
+        if op.kind == OpKind::Open && is_table && !has_paused.swap(true, Ordering::SeqCst) {
+            flush_turn.wait();
+            flush_turn.wait();
+        }
+    }));
+    std::thread::scope(|threads| {
+        threads.spawn(|| db.flush().unwrap());
+        turn.wait();
+        db.sync().unwrap();
+        let write_manifest = || drop(db.create_namespace("other").unwrap());
+        world.while_frozen(write_manifest, || {
+            turn.wait();
+            let rotating = world.submit(0, MEMTABLE_BYTES, &WriteOptions::sync());
+            drop(rotating.unwrap());
+        });
     });
 }
