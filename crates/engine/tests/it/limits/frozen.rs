@@ -73,7 +73,7 @@ impl World {
     fn submit(&self, key: u64, bytes: usize, options: &WriteOptions) -> Result<Ticket> {
         let namespace = self.db.default_namespace();
         let mut batch = WriteBatch::new();
-        batch.put(&namespace, &key.to_be_bytes(), &vec![7; bytes])?;
+        batch.put(&namespace, &key.to_le_bytes(), &vec![7; bytes])?;
         self.db.submit(batch, options)
     }
 
@@ -131,7 +131,7 @@ fn a_guarded_sync_write_touches_no_file() {
             let fixture = Fixture::on(after_power_loss, 2);
             let db = fixture.open(options(is_mapped)).unwrap();
             for key in 0..keys {
-                assert!(db.get(&key.to_be_bytes()).unwrap().is_some(), "{key}");
+                assert!(db.get(&key.to_le_bytes()).unwrap().is_some(), "{key}");
             }
         }
     }
@@ -155,7 +155,7 @@ fn a_blocked_sync_holds_up_no_guarded_writer() {
         });
         let retried = world.submit(2, 10, &WriteOptions::buffered());
         retried.unwrap().wait().unwrap();
-        assert!(world.db.get(&1u64.to_be_bytes()).unwrap().is_some());
+        assert!(world.db.get(&1u64.to_le_bytes()).unwrap().is_some());
     }
 }
 
