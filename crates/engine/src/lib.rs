@@ -83,8 +83,8 @@
 
 // Module order, lowest layer first (a module uses only modules earlier in this list): `base::sync`, `base::prefetch`,
 // `base::planted`, `base::callback`, `base::error`, `base::formats`, `base::key`, `base::target`, `base::options`,
-// `base::filenames`, `base::directory`, `base::dir_lock`, `base::event`, `base::read_set`, `base::batch`, `base::log_space`,
-// `table::range_del`, `table::iterator`, `table::lookup_counts`, `table::cache`, `table::memtable`,
+// `base::filenames`, `base::directory`, `base::dir_lock`, `base::event`, `base::read_set`, `base::batch`,
+// `base::log_space`, `table::range_del`, `table::iterator`, `table::lookup_counts`, `table::cache`, `table::memtable`,
 // `table::file_writer`, `table::file_reader`, `table::sstable`, `table::blob`, `table::merge`, `tree::version`,
 // `tree::read_debt`, `tree::deleted_ranges`, `compaction::pick`, `compaction::disk_share`, `compaction::pacing`,
 // `compaction::drop`, `tree`, `tree::trees`, `tree::schedule_state`, `compaction::set_aside`, `core::publish`,
@@ -100,23 +100,17 @@
 #![deny(missing_docs)]
 
 mod base;
-#[doc(hidden)]
-pub mod commit;
-#[doc(hidden)]
-pub mod compaction;
-#[doc(hidden)]
-pub mod core;
-#[doc(hidden)]
-pub mod db;
+mod commit;
+mod compaction;
+mod core;
+mod db;
 mod integrity;
-#[doc(hidden)]
-pub mod read;
+mod read;
 #[doc(hidden)]
 pub mod state_machine;
 mod table;
 mod transaction;
-#[doc(hidden)]
-pub mod tree;
+mod tree;
 
 pub use crate::base::batch::{Commit, Condition, WriteBatch};
 pub use crate::base::error::{Error, Result};
@@ -153,13 +147,7 @@ pub mod types {
     pub use crate::read::Pairs;
     pub use crate::read::watch::{EventCursor, Events, Step};
     pub use crate::transaction::TransactionPairs;
-
-    #[doc(hidden)]
-    pub use crate::read::watch::Place;
 }
-
-#[doc(hidden)]
-pub use crate::base::event::Counters;
 
 // For `firn-replica`.
 #[doc(hidden)]
@@ -186,24 +174,24 @@ pub use crate::read::part::{EntryPart, SelectPart};
 #[doc(hidden)]
 pub use crate::base::log_space::{Headroom, LogSpace};
 #[doc(hidden)]
-pub use crate::integrity::peer_repair::{Damage, RangeView, Refill, RepairOutcome, ViewEntry};
+pub use crate::integrity::peer_repair::{Damage, RangeView, RepairOutcome, ViewEntry};
 #[doc(hidden)]
 pub use crate::state_machine::{
     apply::{Applier, Outcome},
     state::ExternalLog,
 };
 
-// Former module paths, kept for compatibility.
+// For the other crates of FirnDB, its benchmarks and its fuzz targets.
 #[doc(hidden)]
 pub use crate::{
-    base::{batch, directory, error, event, filenames, filenames as names, formats, key, options},
-    compaction::{flush, reclaim, scheduler as work},
-    core::{changefeed as feed, publish, snapshot},
-    integrity::{checkpoint, inspect, peer_repair as refill, recovery, repair, verify},
-    read::{multi_get, value, watch},
-    state_machine as external,
-    table::{blob, cache, iterator, memtable, merge, range_del, sstable},
-    tree::{deleted_ranges as voids, read_debt, schedule_state as overview, trees, version},
+    base::{batch, directory, filenames, formats, key, options},
+    compaction::idle_log,
+    core::changefeed as feed,
+    db::key_sample,
+    integrity::{inspect, verify},
+    read::watch,
+    table::{blob, cache, iterator, range_del, sstable},
+    tree::version,
 };
 
 /// Compiles the README's example as a doctest.

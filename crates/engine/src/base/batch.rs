@@ -776,10 +776,6 @@ impl Operations<'_> {
     }
 }
 
-// Former name, kept for compatibility.
-#[doc(hidden)]
-pub use self::Ttl as Lifetime;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -95,7 +95,7 @@ impl Snapshots {
 
 /// Why an entry is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum DropReason {
+pub(crate) enum DropReason {
     /// A newer version of the key hides the entry from all readers.
     Shadowed,
     /// A range tombstone deletes it for all readers.
@@ -108,7 +108,7 @@ pub enum DropReason {
 
 /// What a job does with an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Decision {
+pub(crate) enum Decision {
     /// Write the entry unchanged.
     Keep,
     /// The entry has expired: write a [`Kind::Delete`] with the same sequence number instead.
@@ -119,7 +119,7 @@ pub enum Decision {
 
 /// Decides which entries of a flush or compaction can be dropped without affecting any reader.
 #[derive(Debug)]
-pub struct DropFilter<'a, B> {
+pub(crate) struct DropFilter<'a, B> {
     snapshots: &'a Snapshots,
     tombstones: &'a RangeTombstones,
     is_base_for: B,
@@ -136,7 +136,7 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
     /// Creates a filter. `tombstones` are the range tombstones of all inputs, and `now_ms` is the job's time in Unix
     /// milliseconds. `is_base_for` returns whether no version of a key exists below the output. It is called in
     /// ascending key order, and only for tombstones and expired entries.
-    pub fn new(
+    pub(crate) fn new(
         snapshots: &'a Snapshots,
         tombstones: &'a RangeTombstones,
         now_ms: u64,
@@ -161,7 +161,12 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
     /// [`Error::Corruption`](crate::base::error::Error::Corruption) if the entry's kind is not valid in a tree, or an
     /// expiring entry has no expiry time.
     #[inline]
-    pub fn decide(&mut self, key: &[u8], trailer: Trailer, value: &[u8]) -> Result<Decision> {
+    pub(crate) fn decide(
+        &mut self,
+        key: &[u8],
+        trailer: Trailer,
+        value: &[u8],
+    ) -> Result<Decision> {
         let is_new_key = !self.started || self.key != key;
         if is_new_key {
             self.started = true;
@@ -254,7 +259,7 @@ impl<'a, B: FnMut(&[u8]) -> bool> DropFilter<'a, B> {
 
 /// Returns the range tombstones that a job must write. `tombstones` are those of all inputs. `is_base_for` returns
 /// whether a range (start, exclusive end) has no data below the output.
-pub fn surviving_range_tombstones(
+pub(crate) fn surviving_range_tombstones(
     tombstones: &RangeTombstones,
     snapshots: &Snapshots,
     mut is_base_for: impl FnMut(&[u8], &[u8]) -> bool,

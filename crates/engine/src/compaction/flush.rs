@@ -31,7 +31,7 @@ use crate::tree::version::edit::{Op, VersionEdit};
 use crate::tree::{Immutable, Tree};
 
 /// Flushes the oldest immutable memtable of a tree, if it has one.
-pub fn flush_oldest(core: &Arc<Core>, tree: &Arc<Tree>) -> Result<()> {
+pub(crate) fn flush_oldest(core: &Arc<Core>, tree: &Arc<Tree>) -> Result<()> {
     let Some(oldest) = tree.state().immutables.last().cloned() else {
         return Ok(());
     };

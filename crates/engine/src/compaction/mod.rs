@@ -5,24 +5,20 @@
 
 mod bisect;
 mod disk_share;
-pub mod drop;
-pub mod flush;
+pub(crate) mod drop;
+pub(crate) mod flush;
 pub mod idle_log;
 mod merge;
-pub mod output;
+pub(crate) mod output;
 mod paced_file;
-pub mod pacing;
+pub(crate) mod pacing;
 pub(crate) mod parts;
-pub mod pick;
-pub mod reclaim;
+pub(crate) mod pick;
+pub(crate) mod reclaim;
 mod relocate;
-pub mod run;
-pub mod scheduler;
+pub(crate) mod run;
+pub(crate) mod scheduler;
 pub(crate) mod set_aside;
 pub(crate) mod split;
 pub(crate) mod survey;
-pub mod warm;
-
-// Former module path, kept for compatibility.
-#[doc(hidden)]
-pub use self::scheduler as work;
+pub(crate) mod warm;

@@ -33,7 +33,7 @@ const MIN_FULL_BLOB_BYTES: u64 = 4 << 20;
 
 /// How outputs are written.
 #[derive(Clone, Debug)]
-pub struct OutputOptions {
+pub(crate) struct OutputOptions {
     /// SSTable format options.
     pub table: TableOptions,
     /// Target size of an SSTable in bytes; `u64::MAX` to write a single file.
@@ -47,7 +47,7 @@ pub struct OutputOptions {
 }
 
 /// Where output files are created and how they are numbered.
-pub struct OutputContext<'a> {
+pub(crate) struct OutputContext<'a> {
     /// Access to the file system.
     pub env: &'a Env,
     /// The database directory.
@@ -66,7 +66,7 @@ impl std::fmt::Debug for OutputContext<'_> {
 
 impl<'a> OutputContext<'a> {
     /// The output context of an open database.
-    pub fn of(core: &'a Core) -> Self {
+    pub(crate) fn of(core: &'a Core) -> Self {
         Self {
             env: &core.env,
             dir: &core.dir,
@@ -94,7 +94,7 @@ struct OpenBlob {
 
 /// The files that a job wrote.
 #[derive(Debug, Default)]
-pub struct Written {
+pub(crate) struct Written {
     /// The SSTables, in key order.
     pub tables: Vec<FileMeta>,
     /// The blob files.
@@ -106,7 +106,7 @@ pub struct Written {
 }
 
 /// Writes the files of one flush or compaction.
-pub struct Outputs<'a> {
+pub(crate) struct Outputs<'a> {
     context: OutputContext<'a>,
     options: OutputOptions,
     format: TableFormat,
@@ -140,7 +140,7 @@ impl std::fmt::Debug for Outputs<'_> {
 
 impl<'a> Outputs<'a> {
     /// Creates an empty set of outputs that will carry the range tombstones in `tombstones`.
-    pub fn new(
+    pub(crate) fn new(
         context: OutputContext<'a>,
         options: OutputOptions,
         tombstones: RangeTombstones,
@@ -195,12 +195,12 @@ impl<'a> Outputs<'a> {
 
     /// Derives the blob file's number from its contents ([`FileId::from_contents`]), so that all replicas that write
     /// the same values produce the same file. Only valid for values that are written to a file for the first time.
-    pub fn share_blob_file(&mut self) {
+    pub(crate) fn share_blob_file(&mut self) {
         self.blob_is_shared = true;
     }
 
     /// Adds an entry, storing a large value in the blob file. REQUIRES: entries arrive in internal key order.
-    pub fn add(&mut self, key: &[u8], trailer: Trailer, value: &[u8]) -> Result<()> {
+    pub(crate) fn add(&mut self, key: &[u8], trailer: Trailer, value: &[u8]) -> Result<()> {
         let large = value.len() >= self.options.min_blob_bytes;
         if large && let Some(kind @ (Kind::Put | Kind::PutExpiring)) = trailer.kind() {
             let expiry = if kind == Kind::PutExpiring { 8 } else { 0 };
@@ -222,7 +222,7 @@ impl<'a> Outputs<'a> {
     }
 
     /// Adds an entry whose value is in a blob file. The kind in `trailer` is replaced by the matching blob kind.
-    pub fn add_pointer(
+    pub(crate) fn add_pointer(
         &mut self,
         key: &[u8],
         trailer: Trailer,
@@ -250,7 +250,7 @@ impl<'a> Outputs<'a> {
     }
 
     /// Puts a value into the blob file.
-    pub fn write_blob(&mut self, key: &[u8], value: &[u8]) -> Result<BlobPointer> {
+    pub(crate) fn write_blob(&mut self, key: &[u8], value: &[u8]) -> Result<BlobPointer> {
         self.append_blob(value.len() as u64, |writer| writer.add(key, value))
     }
 
@@ -353,14 +353,14 @@ impl<'a> Outputs<'a> {
     }
 
     /// Whether the current table holds at least `bytes`.
-    pub fn table_has(&self, bytes: u64) -> bool {
+    pub(crate) fn table_has(&self, bytes: u64) -> bool {
         self.table
             .as_ref()
             .is_some_and(|table| table.writer.estimated_bytes() >= bytes)
     }
 
     /// Finishes the current table before the next key, `key`, unless the table already holds a version of that key.
-    pub fn cut_before(&mut self, key: &[u8]) -> Result<()> {
+    pub(crate) fn cut_before(&mut self, key: &[u8]) -> Result<()> {
         if self.table.is_some() && self.last_key != key {
             self.end_table(Some(key))?;
         }
@@ -409,7 +409,7 @@ impl<'a> Outputs<'a> {
     }
 
     /// Finishes all files, syncs them and the directory, and returns their metadata.
-    pub fn finish(mut self) -> Result<Written> {
+    pub(crate) fn finish(mut self) -> Result<Written> {
         if self.table.is_none() && !self.tombstones.is_empty() {
             let rest = self.tombstones.clip(self.next_start.as_deref(), None);
             if !rest.is_empty() {
@@ -458,10 +458,6 @@ fn file_meta(id: FileId, summary: TableSummary) -> FileMeta {
 }
 
 /// The corruption error for a value whose encoding does not match its kind.
-pub fn bad_value(core: &Core, what: &str) -> Error {
+pub(crate) fn bad_value(core: &Core, what: &str) -> Error {
     Error::corruption(&core.dir, 0, format!("{what} in a compaction's input"))
 }
-
-// Former name, kept for compatibility.
-#[doc(hidden)]
-pub use self::OutputContext as Place;

@@ -80,12 +80,12 @@ pub(crate) mod garbage;
 mod hidden;
 mod obsolete;
 mod rewrite;
-pub mod room;
+pub(crate) mod room;
 
 use std::sync::Arc;
 
 use self::garbage::Victims;
-pub use self::obsolete::later;
+pub(crate) use self::obsolete::later;
 pub(crate) use self::rewrite::is_tiny;
 use self::room::Room;
 use crate::base::key::{FileId, SeqNo};
@@ -140,7 +140,7 @@ pub struct NextCheck {
 
 /// How a compaction is carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum PlanKind {
+pub(crate) enum PlanKind {
     /// Trivial move: the files change level without being read or written.
     Move,
     /// The files are merged into new files.
@@ -151,7 +151,7 @@ pub enum PlanKind {
 
 /// What triggered a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Reason {
+pub(crate) enum Reason {
     /// L0 has too many files or bytes.
     L0,
     /// A level exceeds its target size, or has files that are tiny or lack the configured compression.
@@ -170,7 +170,7 @@ pub enum Reason {
 
 impl Reason {
     /// The name reported in events.
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::L0 => "L0 is full",
             Self::LevelSize => "level size",
@@ -185,7 +185,7 @@ impl Reason {
 
 /// A compaction to run.
 #[derive(Debug)]
-pub struct Plan<T = ()> {
+pub(crate) struct Plan<T = ()> {
     /// The level of the uppermost inputs.
     pub level: usize,
     /// The level that receives the outputs.
@@ -210,12 +210,12 @@ pub struct Plan<T = ()> {
 
 impl<T> Plan<T> {
     /// All inputs.
-    pub fn files(&self) -> impl Iterator<Item = &Arc<LevelFile<T>>> {
+    pub(crate) fn files(&self) -> impl Iterator<Item = &Arc<LevelFile<T>>> {
         self.inputs.iter().flat_map(|(_, files)| files)
     }
 
     /// All inputs, with their levels.
-    pub fn files_with_levels(&self) -> impl Iterator<Item = (usize, &Arc<LevelFile<T>>)> {
+    pub(crate) fn files_with_levels(&self) -> impl Iterator<Item = (usize, &Arc<LevelFile<T>>)> {
         self.inputs
             .iter()
             .flat_map(|(level, files)| files.iter().map(|file| (*level, file)))
@@ -238,7 +238,7 @@ impl<T> Plan<T> {
     }
 
     /// The read debt that remains after this plan has run.
-    pub fn debt_after(&self, debt: u64) -> u64 {
+    pub(crate) fn debt_after(&self, debt: u64) -> u64 {
         if self.output_level == self.level {
             // The output stays in its level, so reads still search one extra run.
             debt.saturating_sub(self.cost_bytes())
@@ -273,28 +273,11 @@ pub struct PickOptions {
     pub now_ms: u64,
 }
 
-/// Returns the most urgent compaction of a tree that can start now, if any.
-///
-/// `oldest_snapshot` is the oldest sequence number that must stay readable. The caller must keep the version and the
+/// Returns the most urgent compaction of a tree that can start now, if any. The caller must keep the version and the
 /// `being_compacted` marks from changing until it has marked the plan's inputs.
-pub fn pick<T, B>(
-    version: &Version<T, B>,
-    options: &PickOptions,
-    oldest_snapshot: SeqNo,
-) -> Option<Plan<T>> {
-    let victims = Victims::all(version, options.blob_garbage_ratio);
-    pick_with(
-        version,
-        options,
-        oldest_snapshot,
-        false,
-        true,
-        &[],
-        &victims,
-    )
-}
-
-/// Like [`pick`], with more inputs. If `rewrites_last` is set, no file enters the last level by a trivial move.
+///
+/// `oldest_snapshot` is the oldest sequence number that must stay readable. If `rewrites_last` is set, no file enters
+/// the last level by a trivial move.
 /// `is_quiet` says that the tree gets few writes. No plan reads the damaged files in `set_aside`, which is in ascending
 /// order. `victims` are the blob files to collect.
 pub(crate) fn pick_with<T, B>(
@@ -373,7 +356,7 @@ fn most_urgent<T, B>(picker: &Picker<'_, T, B>, victims: &Victims) -> Option<Pla
 /// The plan compacts the files of `level` in that range downwards, straight to the last level if nothing lies below
 /// them. In the last level it rewrites files that have tombstones or reference blob files that are being collected.
 /// Returns `None` if the level needs no work. REQUIRES: no other compaction of the tree is running.
-pub fn pick_range<T, B>(
+pub(crate) fn pick_range<T, B>(
     version: &Version<T, B>,
     options: &PickOptions,
     level: usize,
@@ -454,7 +437,7 @@ pub(crate) fn pick_rewrite<T, B>(
 }
 
 /// Estimates the bytes that compaction must read to bring every level within its target size.
-pub fn debt_bytes<T, B>(version: &Version<T, B>, options: &PickOptions) -> u64 {
+pub(crate) fn debt_bytes<T, B>(version: &Version<T, B>, options: &PickOptions) -> u64 {
     let picker = Picker::new(version, options, SeqNo::ZERO);
     let level_bytes = |level: usize| version.levels()[level].bytes();
     let mut debt = 0u64;
@@ -1127,7 +1110,3 @@ impl<'a, T, B> Picker<'a, T, B> {
 
 #[cfg(test)]
 mod tests;
-
-// Former name, kept for compatibility.
-#[doc(hidden)]
-pub use self::NextCheck as Later;

@@ -40,7 +40,7 @@ const MIN_FREED_BYTES: u64 = 64 << 10;
 const READAHEAD_BYTES: usize = 256 << 10;
 
 /// Arms a timer for the next expiry, or for the time when pending deletes have waited long enough.
-pub fn set_alarm(core: &Arc<Core>) {
+pub(crate) fn set_alarm(core: &Arc<Core>) {
     let (Some(schedule), None) = (core.schedule, &core.external) else {
         return;
     };
@@ -92,7 +92,7 @@ fn rotate_for_deletes(core: &Arc<Core>) -> Result<()> {
 
 /// Whether a database with an external log should be cut although no memtable is full: pending deletes would free
 /// space or slow down scans, or data has expired between the last cut and the last applied entry.
-pub fn wants_cut(core: &Core) -> bool {
+pub(crate) fn wants_cut(core: &Core) -> bool {
     if core.scans_want_cut.swap(false, Ordering::Relaxed) {
         return true;
     }
@@ -122,7 +122,12 @@ pub fn wants_cut(core: &Core) -> bool {
 
 /// Records on `file`, the flushed form of `memtable`, how many bytes its range tombstones delete from partly covered
 /// files. Fully covered files do not count, because they are dropped unread (see `compaction::pick`).
-pub fn note_covered(core: &Core, levels: &Levels, memtable: &Memtable, file: &Arc<TableFile>) {
+pub(crate) fn note_covered(
+    core: &Core,
+    levels: &Levels,
+    memtable: &Memtable,
+    file: &Arc<TableFile>,
+) {
     know_ranges(core, [file]);
     let sets = memtable.range_tombstone_sets(SeqNo::MAX);
     let covered = sets.iter().map(|set| covered_bytes(levels, set, false));
@@ -130,7 +135,7 @@ pub fn note_covered(core: &Core, levels: &Levels, memtable: &Memtable, file: &Ar
 }
 
 /// Opens the files that have range tombstones, so that the picker can see the deleted ranges.
-pub fn know_ranges<'f>(core: &Core, files: impl IntoIterator<Item = &'f Arc<TableFile>>) {
+pub(crate) fn know_ranges<'f>(core: &Core, files: impl IntoIterator<Item = &'f Arc<TableFile>>) {
     for file in files {
         if file.meta.range_tombstone_count > 0 && file.range_tombstones().is_none() {
             // Ignore errors: readers of the file will report them.
@@ -206,7 +211,7 @@ pub(crate) fn covered_part(file: &TableFile, range: &KeyRange) -> DiskBytes {
 }
 
 /// Computes expiry statistics for the SSTables that lack them, one table per background job.
-pub fn learn_expiry(core: &Arc<Core>) {
+pub(crate) fn learn_expiry(core: &Arc<Core>) {
     let mut pending = VecDeque::new();
     for tree in core.trees.load().iter() {
         let state = tree.state();

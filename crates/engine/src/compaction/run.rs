@@ -11,7 +11,6 @@ pub(crate) mod manual;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-pub use self::manual::compact_range;
 use crate::base::error::{Error, Result};
 use crate::base::event::Event;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
@@ -30,7 +29,7 @@ use crate::tree::{TableFile, Tree};
 
 /// A picked compaction whose inputs are marked as being compacted, and whose output has disk space reserved.
 #[derive(Debug)]
-pub struct Job(Arc<Compaction>);
+pub(crate) struct Job(Arc<Compaction>);
 
 impl Drop for Job {
     fn drop(&mut self) {
@@ -52,7 +51,7 @@ impl Job {
     }
 
     /// The namespace being compacted.
-    pub fn tree_id(&self) -> NamespaceId {
+    pub(crate) fn tree_id(&self) -> NamespaceId {
         self.0.tree.id
     }
 
@@ -63,17 +62,17 @@ impl Job {
     }
 
     /// Whether the namespace has been dropped.
-    pub fn is_obsolete(&self) -> bool {
+    pub(crate) fn is_obsolete(&self) -> bool {
         self.0.tree.is_dropped()
     }
 
     /// Whether the read debt covers the cost of the job.
-    pub fn spares_reads(&self) -> bool {
+    pub(crate) fn spares_reads(&self) -> bool {
         self.0.plan.spares_reads
     }
 
     /// Clears the `being_compacted` marks of the inputs.
-    pub fn release(&self) {
+    pub(crate) fn release(&self) {
         for file in self.0.plan.files() {
             file.being_compacted.store(false, Ordering::Release);
         }
@@ -82,7 +81,7 @@ impl Job {
 
 /// Picks the most urgent compaction of any tree and marks its inputs. The caller holds the work lock. `flushing` says
 /// whether a flush is running.
-pub fn pick(core: &Arc<Core>, flushing: bool) -> Option<Job> {
+pub(crate) fn pick(core: &Arc<Core>, flushing: bool) -> Option<Job> {
     let oldest_snapshot = core.snapshots.oldest();
     let base_options = core.pick_options();
     let trees = core.trees.load();
@@ -192,7 +191,7 @@ fn pick_among(
 }
 
 /// Runs a job. The caller must clear its marks afterwards.
-pub fn run(core: &Arc<Core>, job: &Job) -> Result<()> {
+pub(crate) fn run(core: &Arc<Core>, job: &Job) -> Result<()> {
     carry_out(core, &job.0)?;
     survey::after_compaction(core, &job.0.tree);
     Ok(())
@@ -327,7 +326,7 @@ fn carry_out(core: &Arc<Core>, job: &Arc<Compaction>) -> Result<()> {
 }
 
 /// The current backlog of background work, for the pacer.
-pub fn load(core: &Core) -> crate::compaction::pacing::Load {
+pub(crate) fn load(core: &Core) -> crate::compaction::pacing::Load {
     let backlog = core.overview.shape();
     let waiting_memtable_bytes = match &core.external {
         Some(external) => external.waiting_bytes(),
@@ -338,9 +337,4 @@ pub fn load(core: &Core) -> crate::compaction::pacing::Load {
         waiting_memtable_bytes,
         debt_bytes: backlog.debt_bytes,
     }
-}
-
-/// Bytes that compaction still has to move for every level to be within its size.
-pub fn debt(core: &Core) -> u64 {
-    core.overview.shape().debt_bytes
 }

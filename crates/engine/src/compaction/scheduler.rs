@@ -18,7 +18,7 @@ use std::time::Duration;
 use firn_io::exec::Priority;
 
 pub(crate) use self::room::count_memtables;
-pub use self::room::disk_full;
+pub(crate) use self::room::disk_full;
 use crate::base::error::{Error, Result};
 use crate::base::event::Event;
 use crate::base::key::{FileId, SeqNo};
@@ -40,7 +40,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const DISK_FULL_RETRY: Duration = Duration::from_millis(500);
 
 /// Submits the flushes and compactions that are due, and updates the write pacer.
-pub fn schedule(core: &Arc<Core>) {
+pub(crate) fn schedule(core: &Arc<Core>) {
     let mut work = core.work.lock();
     if core.closed.load(Ordering::Acquire) {
         return;
@@ -364,7 +364,7 @@ fn complete_drops(core: &Arc<Core>) -> bool {
 }
 
 /// Updates the write pacer with the current flush and compaction backlog.
-pub fn update_pacing(core: &Core) {
+pub(crate) fn update_pacing(core: &Core) {
     let load = run::load(core);
     let is_collection_behind = core.pacer.record_collection_debt(core.collection_debt());
     let is_behind = is_collection_behind || core.pacer.is_behind(&load) || core.space.is_tight();
@@ -379,12 +379,12 @@ pub fn update_pacing(core: &Core) {
 
 /// Waits until no flush is due or running, and fails if a flush fails. Earlier errors are cleared first, so the result
 /// reflects the current state, not a disk that was full a moment ago.
-pub fn wait_for_flushes(core: &Arc<Core>) -> Result<()> {
+pub(crate) fn wait_for_flushes(core: &Arc<Core>) -> Result<()> {
     wait_for_flushes_until(core, None)
 }
 
 /// Like [`wait_for_flushes`], but returns `Ok` once the monotonic clock reaches `until`.
-pub fn wait_for_flushes_until(core: &Arc<Core>, until: Option<Duration>) -> Result<()> {
+pub(crate) fn wait_for_flushes_until(core: &Arc<Core>, until: Option<Duration>) -> Result<()> {
     wait_for_flushes_of(core, SeqNo::MAX, until)
 }
 
@@ -430,7 +430,7 @@ fn is_flush_due(core: &Core, work: &WorkState, last: SeqNo) -> bool {
 
 /// Waits until no job is due or running and all obsolete files are removed. Fails if a job fails, or if a file
 /// is set aside.
-pub fn wait_idle(core: &Arc<Core>) -> Result<()> {
+pub(crate) fn wait_idle(core: &Arc<Core>) -> Result<()> {
     loop {
         wait_for_flushes(core)?;
         core.wait_for(|work| {
@@ -449,33 +449,20 @@ pub fn wait_idle(core: &Arc<Core>) -> Result<()> {
 }
 
 /// Waits for running jobs during close. No new job starts once `closed` is set.
-pub fn wait_stopped(core: &Core) {
+pub(crate) fn wait_stopped(core: &Core) {
     core.wait_for(|work| (work.compactions == 0 && work.flushes == 0).then_some(()));
     core.wait_for_ballast();
 }
 
 /// A guard that keeps background compactions from starting.
 #[derive(Debug)]
-pub struct CompactionPause {
+pub(crate) struct CompactionPause {
     core: Arc<Core>,
 }
 
 impl CompactionPause {
-    /// Pauses compaction and waits for running compactions to end.
-    pub fn new(core: &Arc<Core>) -> Self {
-        // The pause is exclusive: two holders would not see each other's inputs.
-        core.wait_for(|work| (work.compaction_paused == 0).then(|| work.compaction_paused += 1));
-        let pause = Self {
-            core: Arc::clone(core),
-        };
-        core.wait_for(|work| (work.compactions == 0).then_some(()));
-        pause
-    }
-}
-
-impl CompactionPause {
     /// Pauses without blocking. Returns `None` if a compaction is running or another pause is held.
-    pub fn now(core: &Arc<Core>) -> Option<Self> {
+    pub(crate) fn now(core: &Arc<Core>) -> Option<Self> {
         let mut work = core.work.lock();
         if work.compactions > 0 || work.compaction_paused > 0 {
             return None;

@@ -27,7 +27,7 @@ use crate::tree::{TableFile, TableSlot, Tree};
 const YIELD_BLOCKS: usize = 64;
 
 /// Replaces the cached blocks of a plan's inputs by the matching blocks of `outputs`, which must be in key order.
-pub fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<TableFile>]) {
+pub(crate) fn warm(core: &Core, tree: &Tree, plan: &Plan<TableSlot>, outputs: &[&Arc<TableFile>]) {
     let mut keys = evict_inputs(core, plan);
     if keys.is_empty() {
         return;

@@ -555,12 +555,6 @@ impl Feed {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::RecordBuffer as Newest;
-#[doc(hidden)]
-pub use self::RetentionHold as Held;
-
 #[cfg(test)]
 mod tests {
     use super::*;

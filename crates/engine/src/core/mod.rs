@@ -12,19 +12,15 @@ pub(crate) mod expiry_horizon;
 mod gate;
 pub(crate) mod group;
 mod open_files;
-pub mod publish;
+pub(crate) mod publish;
 mod removals;
 pub(crate) mod reservations;
 mod residency;
-pub mod snapshot;
+pub(crate) mod snapshot;
 pub(crate) mod space;
 mod table_format;
 mod tables;
 pub(crate) mod watched_reads;
-
-// Former module path, kept for compatibility.
-#[doc(hidden)]
-pub use self::changefeed as feed;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -53,32 +49,32 @@ use crate::core::expiry_horizon::ExpiryHorizon;
 pub(crate) use crate::core::gate::Gate;
 use crate::core::group::{Group, Write};
 use crate::core::publish::{Acks, Queue};
-pub use crate::core::removals::{Removal, Removals};
+pub(crate) use crate::core::removals::Removals;
 use crate::core::reservations::Reservations;
 use crate::core::snapshot::SnapshotList;
 use crate::core::space::{Account, Footprint};
-pub use crate::core::tables::TableCache;
+pub(crate) use crate::core::tables::TableCache;
 use crate::core::watched_reads::WatchedReads;
 use crate::state_machine::state::External;
 use crate::table::cache::BlockCache;
 use crate::table::memtable::ChunkPool;
 use crate::table::sstable::TableOptions;
 use crate::tree::schedule_state::{CompactionBacklog, ScheduleState};
-pub use crate::tree::trees::Trees;
+pub(crate) use crate::tree::trees::Trees;
 use crate::tree::version::set::VersionSet;
 use crate::tree::{BlobSlot, Immutable, TableSlot, Tree};
 
 /// The kind of log record that holds a batch. **Stored on disk.**
-pub const RECORD_BATCH: u8 = 1;
+pub(crate) const RECORD_BATCH: u8 = 1;
 /// The kind of log record that says that a namespace was dropped (see `changefeed`). **Stored on disk.**
-pub const RECORD_DROP: u8 = 2;
-pub use changefeed::RECORD_SPAN;
+pub(crate) const RECORD_DROP: u8 = 2;
+pub(crate) use changefeed::RECORD_SPAN;
 
 /// SSTables are preloaded only while fewer than this many are open, since each takes a file descriptor.
-pub const MAX_PRELOADED_TABLES: usize = 256;
+pub(crate) const MAX_PRELOADED_TABLES: usize = 256;
 /// How many immutable memtables of size [`Settings::memtable_bytes`] may wait for a flush before writers stall.
 /// Memtables are rotated at a smaller size, so the actual count can be one higher.
-pub const MAX_IMMUTABLES: usize = 2;
+pub(crate) const MAX_IMMUTABLES: usize = 2;
 
 /// [`Options`] with every default filled in.
 #[derive(Clone, Debug)]
@@ -347,8 +343,6 @@ pub struct Core {
     pub work: Mutex<WorkState>,
     /// Number of background jobs that yield the CPU. Mirrors `work`, and can be read without its lock.
     pub jobs: AtomicUsize,
-    /// Unused and always 0. Kept for compatibility.
-    pub turn_ended_micros: AtomicU64,
     /// Notified when a background job ended.
     pub work_done: Condvar,
     /// Slows writers down when background work is behind.
@@ -792,7 +786,7 @@ impl Core {
 /// The current Unix time in milliseconds, read at most once per operation and only if something
 /// expires.
 #[derive(Debug)]
-pub struct Now<'a> {
+pub(crate) struct Now<'a> {
     clock: &'a dyn firn_io::clock::Clock,
     /// If set, the time is read from this expiry horizon instead of from the clock.
     horizon: Option<&'a ExpiryHorizon>,
@@ -801,7 +795,7 @@ pub struct Now<'a> {
 
 impl<'a> Now<'a> {
     /// Creates a value that reads the clock on first use.
-    pub fn new(env: &'a Env) -> Self {
+    pub(crate) fn new(env: &'a Env) -> Self {
         Self {
             clock: &*env.clock,
             horizon: None,
@@ -826,7 +820,7 @@ impl<'a> Now<'a> {
     }
 
     /// The time in Unix milliseconds; the same on every call.
-    pub fn unix_ms(&self) -> u64 {
+    pub(crate) fn unix_ms(&self) -> u64 {
         match self.read.get() {
             Some(now) => now,
             None => {
@@ -843,23 +837,15 @@ impl<'a> Now<'a> {
 
 /// Removes a file that may not be there; for clean-up after a failure, where the first error is the
 /// one to report.
-pub fn remove_quietly(env: &Env, path: &Path) {
+pub(crate) fn remove_quietly(env: &Env, path: &Path) {
     // If this fails, the next open deletes the file as an orphan.
     let _ = env.fs.remove_file(path);
 }
 
 /// The error of a job that is interrupted because the database is closing.
-pub fn closing() -> Error {
+pub(crate) fn closing() -> Error {
     Error::Closed("the database is being closed")
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::MAX_PRELOADED_TABLES as MOST_OPEN_AHEAD;
-#[doc(hidden)]
-pub use self::RetryState as Attempts;
-#[doc(hidden)]
-pub use self::TableCache as OpenTables;
 
 #[cfg(test)]
 mod tests {

@@ -94,7 +94,7 @@ impl Queue {
 }
 
 /// Runs when a write is acknowledged or has failed.
-pub type AckFn = Box<dyn FnOnce(Result<()>) + Send>;
+pub(crate) type AckFn = Box<dyn FnOnce(Result<()>) + Send>;
 
 struct Ack {
     last: SeqNo,

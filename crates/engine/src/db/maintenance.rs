@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::base::error::{Error, Result};
 use crate::base::event::Event;
 use crate::base::key::{FileId, NamespaceId, SeqNo};
-use crate::compaction::run::manual::{self, Caller, CompactionProgress};
+use crate::compaction::run::manual::{self, CompactionProgress};
 use crate::compaction::scheduler;
 use crate::db::{Db, Medium, Namespace};
 use crate::integrity::checkpoint;
@@ -102,7 +102,7 @@ impl Db {
         let tree = namespace.tree_in(self.core())?;
         self.flush()?;
         let range = KeyRange::of_user(start, end);
-        manual::compact(self.core(), &tree, range, Caller::Ordinary, on_step)
+        manual::compact(self.core(), &tree, range, on_step)
     }
 
     /// Creates a consistent copy of all namespaces in `dir`, using hard links where the file system allows. The copy is

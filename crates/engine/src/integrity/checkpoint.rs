@@ -29,14 +29,18 @@ use crate::tree::{Levels, Tree};
 
 /// Creates a checkpoint in `dir`, which must not exist. The copy is a standalone database with its own WAL, even if the
 /// source uses an external log. Returns the copy's last sequence number.
-pub fn copy(core: &Arc<Core>, dir: &Path) -> Result<SeqNo> {
+pub(crate) fn copy(core: &Arc<Core>, dir: &Path) -> Result<SeqNo> {
     Ok(create_checkpoint(core, dir, true, false)?.last_seqno)
 }
 
 /// Like [`copy`], but avoids a flush if the SSTables already hold every write before version `since`. That is possible
 /// only with an external log, where all memtables are flushed together at a *cut*. The copy then holds the state at the
 /// last cut, and the cut's time is returned in Unix milliseconds.
-pub fn copy_since(core: &Arc<Core>, dir: &Path, since: SeqNo) -> Result<(SeqNo, Option<u64>)> {
+pub(crate) fn copy_since(
+    core: &Arc<Core>,
+    dir: &Path,
+    since: SeqNo,
+) -> Result<(SeqNo, Option<u64>)> {
     let is_recent_enough = |cut: SeqNo| cut > SeqNo::ZERO && since.0 <= cut.0 + 1;
     if core.external.is_none() || !is_recent_enough(core.versions.last_seqno()) {
         return Ok((copy(core, dir)?, None));
@@ -47,7 +51,11 @@ pub fn copy_since(core: &Arc<Core>, dir: &Path, since: SeqNo) -> Result<(SeqNo, 
 
 /// Like [`copy`], but with an external log the copy keeps its position in that log, which is returned. Entries applied
 /// since the last cut are included only if `flush_first` is set.
-pub fn checkpoint(core: &Arc<Core>, dir: &Path, flush_first: bool) -> Result<Option<VersionEdit>> {
+pub(crate) fn checkpoint(
+    core: &Arc<Core>,
+    dir: &Path,
+    flush_first: bool,
+) -> Result<Option<VersionEdit>> {
     Ok(create_checkpoint(core, dir, flush_first, true)?.position)
 }
 

@@ -728,9 +728,3 @@ fn walk_record(
     }
     Flow::Continue(())
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::ByteRange as Part;
-#[doc(hidden)]
-pub use self::FileInfo as FoundFile;

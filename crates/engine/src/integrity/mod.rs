@@ -1,8 +1,8 @@
 //! Operations on all files of a database: recovery, checkpoints, verification, repair and inspection.
 
-pub mod checkpoint;
+pub(crate) mod checkpoint;
 pub mod inspect;
-pub mod peer_repair;
-pub mod recovery;
-pub mod repair;
+pub(crate) mod peer_repair;
+pub(crate) mod recovery;
+pub(crate) mod repair;
 pub mod verify;

@@ -143,7 +143,7 @@ const MAX_VIEW_STEPS: u64 = if cfg!(test) { 8 } else { 64 << 10 };
 
 /// Returns the visible entries in `range`, up to about `limit` bytes of keys and values. The view always advances by at
 /// least one key, but may have no entries.
-pub fn view(
+pub(crate) fn view(
     core: &Arc<Core>,
     tree: &Arc<Tree>,
     range: KeyRange,
@@ -203,7 +203,7 @@ fn scan_options(range: &KeyRange) -> ScanOptions {
 
 /// Returns the SSTables that need a repair, with their damaged key ranges. To find them, rereads each live SSTable that
 /// was reported as damaged, or that points into a blob file that was.
-pub fn damages(core: &Core) -> Result<Vec<Damage>> {
+pub(crate) fn damages(core: &Core) -> Result<Vec<Damage>> {
     let known_damaged = core.damaged.lock().clone();
     let mut damages = Vec::new();
     let mut still_damaged = BTreeSet::new();
@@ -306,7 +306,7 @@ impl Patch {
 /// Rewrites a damaged table using a peer's views, which must cover all [`Damage::ranges`] in order.
 ///
 /// Errors: the views are older than the table, do not match its ranges or contradict the local data; an I/O error.
-pub fn refill(
+pub(crate) fn refill(
     core: &Arc<Core>,
     tree: &Arc<Tree>,
     damage: &Damage,
@@ -618,7 +618,3 @@ fn compare(
         }
     }
 }
-
-// Former name, kept for compatibility.
-#[doc(hidden)]
-pub use self::RepairOutcome as Refill;

@@ -69,12 +69,12 @@ use crate::tree::version::{FileClass, Purger};
 use crate::tree::{BlobSlot, TableFile, TableSlot, Tree};
 
 /// Opens the database in `dir`.
-pub fn open(env: Env, dir: &Path, options: Options) -> Result<Arc<Core>> {
+pub(crate) fn open(env: Env, dir: &Path, options: Options) -> Result<Arc<Core>> {
     open_as(env, dir, options, None)
 }
 
 /// Opens the database in `dir` with an external log instead of its own WAL.
-pub fn open_external(
+pub(crate) fn open_external(
     env: Env,
     dir: &Path,
     options: Options,
@@ -287,7 +287,6 @@ fn open_locked(
         memtables_bytes: AtomicUsize::new(0),
         work: Mutex::new(WorkState::default()),
         jobs: AtomicUsize::new(0),
-        turn_ended_micros: AtomicU64::new(0),
         work_done: Condvar::new(),
         removals,
         schedule: (!read_only).then_some(scheduler::schedule),

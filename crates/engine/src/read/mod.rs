@@ -14,13 +14,13 @@
 
 pub(crate) mod both_ends;
 pub(crate) mod key_bounds;
-pub mod multi_get;
+pub(crate) mod multi_get;
 mod pairs;
 pub(crate) mod part;
 mod scan_blobs;
 mod skip_deleted;
 pub(crate) mod unchanged;
-pub mod value;
+pub(crate) mod value;
 pub mod watch;
 
 use std::cell::Cell;
@@ -51,7 +51,7 @@ use crate::tree::{Levels, TableFile, TableSlot, Tree, TreeState};
 
 /// The newest visible version of a key, before its value is materialized.
 #[derive(Debug)]
-pub enum StoredVersion<'a> {
+pub(crate) enum StoredVersion<'a> {
     /// Found in a memtable; borrows from the tree state.
     Memtable(Trailer, &'a [u8]),
     /// Found in an SSTable.
@@ -829,7 +829,7 @@ impl ScanOptions {
 
 /// Files in key order that do not overlap.
 #[derive(Debug)]
-pub enum RunFiles {
+pub(crate) enum RunFiles {
     /// A slice of a level. Creating it takes constant time, whatever the number of files.
     Level(Arc<Level<TableSlot>>, Range<usize>),
     /// An explicit list of files.
@@ -837,7 +837,7 @@ pub enum RunFiles {
 }
 
 /// A sorted run whose tables are opened on demand.
-pub struct Run {
+pub(crate) struct Run {
     core: Arc<Core>,
     files: RunFiles,
     options: ReadOptions,
@@ -853,7 +853,7 @@ impl std::fmt::Debug for Run {
 
 impl Run {
     /// A run of these files.
-    pub fn new(core: Arc<Core>, files: RunFiles, options: ReadOptions) -> Self {
+    pub(crate) fn new(core: Arc<Core>, files: RunFiles, options: ReadOptions) -> Self {
         Self {
             core,
             files,
@@ -897,7 +897,7 @@ impl RunSource for Run {
     clippy::large_enum_variant,
     reason = "few exist at a time, and boxing would add a cache miss to every step"
 )]
-pub enum Source {
+pub(crate) enum Source {
     /// A memtable.
     Memtable(MemtableIter),
     /// An L0 file.
@@ -1116,7 +1116,3 @@ impl std::fmt::Debug for Scan {
             .finish_non_exhaustive()
     }
 }
-
-// Former name, kept for compatibility.
-#[doc(hidden)]
-pub use self::StoredVersion as Found;

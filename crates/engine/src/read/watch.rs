@@ -1227,7 +1227,3 @@ pub(crate) fn stats(core: &Core) -> WatchStats {
         },
     }
 }
-
-// Former name, kept for compatibility.
-#[doc(hidden)]
-pub use self::EventCursor as Place;

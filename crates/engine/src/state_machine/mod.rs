@@ -41,9 +41,5 @@ pub mod flush;
 pub mod state;
 pub mod wal_check;
 
-// Former module path, kept for compatibility.
-#[doc(hidden)]
-pub use self::wal_check as own_log;
-
 #[cfg(test)]
 mod tests;

@@ -26,7 +26,7 @@ use crate::base::key::{SeqNo, window};
 const MAX_RANGES: usize = 16;
 
 /// Start key (inclusive) and end key (exclusive). `None` means unbounded.
-pub type Range = (Vec<u8>, Option<Vec<u8>>);
+pub(crate) type Range = (Vec<u8>, Option<Vec<u8>>);
 
 fn is_before_end(key: &[u8], end: Option<&[u8]>) -> bool {
     end.is_none_or(|end| key < end)
@@ -251,7 +251,7 @@ pub enum SkipTarget {
 }
 
 /// Returns the immediate successor of `key`.
-pub fn after(key: &[u8]) -> Vec<u8> {
+pub(crate) fn after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
@@ -343,14 +343,6 @@ fn ends_later(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
         (Some(a), Some(b)) => a >= b,
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::DeletedRanges as Voids;
-#[doc(hidden)]
-pub use self::Discovery as Learning;
-#[doc(hidden)]
-pub use self::SkipTarget as Leap;
 
 #[cfg(test)]
 #[cfg(not(loom))]

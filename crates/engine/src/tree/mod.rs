@@ -7,17 +7,11 @@
 //! `active` is newer than everything in `immutables`, which are ordered newest first and are all newer than L0, and so
 //! on down the levels.
 
-pub mod deleted_ranges;
-pub mod read_debt;
-pub mod schedule_state;
-pub mod trees;
+pub(crate) mod deleted_ranges;
+pub(crate) mod read_debt;
+pub(crate) mod schedule_state;
+pub(crate) mod trees;
 pub mod version;
-
-// Former module paths, kept for compatibility.
-#[doc(hidden)]
-pub use self::deleted_ranges as voids;
-#[doc(hidden)]
-pub use self::schedule_state as overview;
 
 use std::any::Any;
 use std::fmt;
@@ -38,16 +32,16 @@ use crate::tree::read_debt::ReadDebt;
 use crate::tree::version::{LevelFile, Version};
 
 /// The levels of a tree, with a reader slot for each file.
-pub type Levels = Version<TableSlot, BlobSlot>;
+pub(crate) type Levels = Version<TableSlot, BlobSlot>;
 
 /// An SSTable in a level.
-pub type TableFile = LevelFile<TableSlot>;
+pub(crate) type TableFile = LevelFile<TableSlot>;
 
 /// Holds the reader of an SSTable while the file is open.
-pub type TableSlot = Slot<Table>;
+pub(crate) type TableSlot = Slot<Table>;
 
 /// Holds the reader of a blob file while the file is open.
-pub type BlobSlot = Slot<BlobFile>;
+pub(crate) type BlobSlot = Slot<BlobFile>;
 
 /// Holds a file's reader while the file is open. Files that have not been read recently are closed, to keep indexes and
 /// filters within the memory budget and open files within their limit.

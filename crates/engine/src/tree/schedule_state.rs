@@ -324,12 +324,6 @@ impl ScheduleState {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::CompactionBacklog as Shape;
-#[doc(hidden)]
-pub use self::ScheduleState as Overview;
-
 #[cfg(test)]
 #[cfg(not(loom))]
 mod tests {

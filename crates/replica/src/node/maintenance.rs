@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use firn_engine::compaction::idle_log;
+use firn_engine::idle_log;
 use firn_io::exec::Priority;
 use tokio::time::{sleep, timeout};
 

@@ -53,7 +53,11 @@ fn is_due<T>(file: &Arc<LevelFile<T>>, now_ms: u64) -> bool {
 
 /// Computes when to re-examine a tree that needs no compaction now: the first time after `now_ms` at which half or all
 /// of a file has expired, and the first sequence number at which snapshots stop retaining a file's tombstones.
-pub fn later<T, B>(version: &Version<T, B>, now_ms: u64, oldest_snapshot: SeqNo) -> NextCheck {
+pub(crate) fn later<T, B>(
+    version: &Version<T, B>,
+    now_ms: u64,
+    oldest_snapshot: SeqNo,
+) -> NextCheck {
     let files = || version.all_files().map(|(_, file)| file);
     let next_of = |file: &Arc<LevelFile<T>>| {
         let expiry = file.expiry()?;

@@ -10,6 +10,23 @@ use crate::table::sstable::ExpiryHistogram;
 use crate::tree::version::tests::{build, meta};
 use crate::tree::version::{BlobMeta, BlobRef, VersionBuilder};
 
+fn pick<T, B>(
+    version: &Version<T, B>,
+    options: &PickOptions,
+    oldest_snapshot: SeqNo,
+) -> Option<super::Plan<T>> {
+    let victims = Victims::all(version, options.blob_garbage_ratio);
+    pick_with(
+        version,
+        options,
+        oldest_snapshot,
+        false,
+        true,
+        &[],
+        &victims,
+    )
+}
+
 fn options() -> PickOptions {
     PickOptions {
         l0_trigger: 3,

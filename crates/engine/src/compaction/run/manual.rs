@@ -46,13 +46,6 @@ pub struct CompactionProgress {
     pub left_bytes: u64,
 }
 
-/// Whether the caller holds a `CompactionPause`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Caller {
-    HoldsPause,
-    Ordinary,
-}
-
 /// The exclusive right to compact one tree, held for one step. It counts as a running compaction, so closing the
 /// database waits for it.
 struct CompactionPermit<'a> {
@@ -62,7 +55,7 @@ struct CompactionPermit<'a> {
 }
 
 impl<'a> CompactionPermit<'a> {
-    fn acquire(core: &'a Arc<Core>, tree: &'a Tree, caller: Caller) -> Result<Self> {
+    fn acquire(core: &'a Arc<Core>, tree: &'a Tree) -> Result<Self> {
         core.wait_for(|_| (!tree.is_reserved.swap(true, Ordering::AcqRel)).then_some(()));
         let mut permit = Self {
             core,
@@ -73,8 +66,7 @@ impl<'a> CompactionPermit<'a> {
             if let Err(error) = core.check_open() {
                 return Some(Err(error));
             }
-            let is_paused = work.compaction_paused > 0 && caller == Caller::Ordinary;
-            if is_paused || tree.is_being_compacted() {
+            if work.compaction_paused > 0 || tree.is_being_compacted() {
                 return None;
             }
             work.compactions += 1;
@@ -295,7 +287,6 @@ pub(crate) fn compact(
     core: &Arc<Core>,
     tree: &Arc<Tree>,
     mut range: KeyRange,
-    caller: Caller,
     mut on_step: impl FnMut(CompactionProgress) -> ControlFlow<()>,
 ) -> Result<()> {
     let mut sweep = {
@@ -322,7 +313,7 @@ pub(crate) fn compact(
     let mut progress = CompactionProgress::default();
     core.measure_space();
     while sweep.level < LEVELS && !tree.is_dropped() {
-        let permit = CompactionPermit::acquire(core, tree, caller)?;
+        let permit = CompactionPermit::acquire(core, tree)?;
         let levels = Arc::clone(&tree.state().levels);
         let Some(plan) = sweep.next_step(&levels)? else {
             continue;
@@ -359,17 +350,4 @@ pub(crate) fn compact(
         }
     }
     Ok(())
-}
-
-/// Compacts a key range level by level, down to the last level with data. The caller must pause background compaction.
-pub fn compact_range(
-    core: &Arc<Core>,
-    tree: &Arc<Tree>,
-    start: Option<&[u8]>,
-    end: Option<&[u8]>,
-) -> Result<()> {
-    let range = KeyRange::of_user(start, end);
-    compact(core, tree, range, Caller::HoldsPause, |_| {
-        ControlFlow::Continue(())
-    })
 }

@@ -208,7 +208,7 @@ fn declare_full(core: &Arc<Core>, detail: &str) {
 
 /// Enters the disk-full state, in which puts are rejected. Releases the ballast, so that deletes can be logged and
 /// memtables flushed, and starts polling for free space.
-pub fn disk_full(core: &Arc<Core>, detail: &str) {
+pub(crate) fn disk_full(core: &Arc<Core>, detail: &str) {
     if core.disk_full.swap(true, Ordering::AcqRel) {
         return;
     }

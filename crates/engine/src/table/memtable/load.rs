@@ -34,7 +34,7 @@ struct Loaded {
 }
 
 /// A batch of one memtable's entries that is sorted as a unit.
-pub struct Run {
+pub(crate) struct Run {
     tree: Arc<Tree<LEAF, INNER>>,
     entries: Vec<Loaded>,
     /// Length of the prefix that all keys of the run share. Windows start after it.
@@ -92,7 +92,7 @@ impl Run {
     }
 
     /// Sorts the entries by key, then by trailer.
-    pub fn sort(&mut self) {
+    pub(crate) fn sort(&mut self) {
         self.set_common(self.common);
         let mut entries = std::mem::take(&mut self.entries);
         entries.sort_unstable_by(|a, b| self.order(a, b));
@@ -102,14 +102,14 @@ impl Run {
 
 /// Bulk-loads one memtable, which must receive no other writes meanwhile.
 #[derive(Debug)]
-pub struct Loader {
+pub(crate) struct Loader {
     run: Run,
     counts: Counts,
 }
 
 impl Loader {
     /// Creates a loader for an empty memtable.
-    pub fn new(memtable: &Memtable) -> Self {
+    pub(crate) fn new(memtable: &Memtable) -> Self {
         Self {
             run: Run::new(&memtable.tree, usize::MAX),
             counts: Counts {
@@ -125,7 +125,7 @@ impl Loader {
     /// # Panics
     ///
     /// If key or value are 4 GiB or longer.
-    pub fn push(&mut self, key: &[u8], seqno: SeqNo, kind: Kind, value: &[u8]) {
+    pub(crate) fn push(&mut self, key: &[u8], seqno: SeqNo, kind: Kind, value: &[u8]) {
         let run = &mut self.run;
         let entry = run.tree.write_entry(key, seqno, kind, value);
         let shared = match run.entries.first() {
@@ -153,7 +153,7 @@ impl Loader {
 
     /// Returns a run once enough entries have accumulated. The caller must sort it and pass it to
     /// [`finish`](Self::finish).
-    pub fn take_run(&mut self) -> Option<Run> {
+    pub(crate) fn take_run(&mut self) -> Option<Run> {
         (self.run.entries.len() >= RUN_ENTRIES).then(|| self.take_any_run())
     }
 
@@ -167,7 +167,7 @@ impl Loader {
     /// # Panics
     ///
     /// If a run belongs to another memtable.
-    pub fn finish(self, runs: Vec<Run>) {
+    pub(crate) fn finish(self, runs: Vec<Run>) {
         let mut all = self.run;
         all.sort();
         assert!(

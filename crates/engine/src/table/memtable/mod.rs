@@ -37,8 +37,8 @@ pub(crate) use crate::table::memtable::btree::position::{LOCATE_KEYS, Position};
 use crate::table::memtable::ranges::Ranges;
 use crate::table::range_del::{RangeTombstone, RangeTombstones};
 
-pub use self::load::{Loader, Run};
-pub use self::pool::ChunkPool;
+pub(crate) use self::load::{Loader, Run};
+pub(crate) use self::pool::ChunkPool;
 
 /// Keys per leaf. A leaf occupies four cache lines.
 const LEAF: usize = 15;

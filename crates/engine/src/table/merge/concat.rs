@@ -13,15 +13,11 @@ use crate::base::key::Trailer;
 use crate::table::iterator::InternalIterator;
 
 /// Provides the tables of a [`ConcatIter`].
-pub trait RunSource: Send {
+pub(crate) trait RunSource: Send {
     /// The iterator over one table.
     type Iter: InternalIterator;
     /// The number of tables.
     fn len(&self) -> usize;
-    /// Whether there is no table.
-    fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
     /// A lower bound of the keys of table `i`. REQUIRES: `i < len`.
     fn smallest(&self, i: usize) -> &[u8];
     /// An upper bound of the keys of table `i`, and whether it is exclusive (the end of a range
@@ -33,7 +29,7 @@ pub trait RunSource: Send {
 
 /// Iterates over all tables of a sorted run, opening one at a time.
 #[derive(Debug)]
-pub struct ConcatIter<S: RunSource> {
+pub(crate) struct ConcatIter<S: RunSource> {
     source: S,
     /// The iterator over table `index`, if it is open.
     table: Option<S::Iter>,
@@ -42,17 +38,12 @@ pub struct ConcatIter<S: RunSource> {
 
 impl<S: RunSource> ConcatIter<S> {
     /// An iterator that is not positioned and has nothing open.
-    pub fn new(source: S) -> Self {
+    pub(crate) fn new(source: S) -> Self {
         Self {
             source,
             table: None,
             index: 0,
         }
-    }
-
-    /// The source.
-    pub fn source(&self) -> &S {
-        &self.source
     }
 
     /// Returns the iterator over table `i`, reusing the current one if possible.
@@ -286,18 +277,18 @@ mod tests {
         assert_eq!(iter.key(), [55]);
         iter.seek(&[51]).unwrap();
         iter.seek_before(&[58]).unwrap();
-        assert_eq!((iter.key(), iter.source().opened), (&[57][..], 1));
+        assert_eq!((iter.key(), iter.source.opened), (&[57][..], 1));
         for _ in 0..3 {
             iter.next().unwrap();
         }
-        assert_eq!((iter.key(), iter.source().opened), (&[60][..], 2));
+        assert_eq!((iter.key(), iter.source.opened), (&[60][..], 2));
         iter.prev().unwrap();
-        assert_eq!((iter.key(), iter.source().opened), (&[59][..], 3));
+        assert_eq!((iter.key(), iter.source.opened), (&[59][..], 3));
         iter.seek(&[100]).unwrap();
         assert!(!iter.valid());
         iter.seek_before(&[0]).unwrap();
         assert!(!iter.valid());
-        assert_eq!(iter.source().opened, 3);
+        assert_eq!(iter.source.opened, 3);
     }
 
     #[test]
@@ -322,7 +313,7 @@ mod tests {
             opened: 0,
             broken: None,
         };
-        assert!(run.is_empty());
+        assert_eq!(run.len(), 0);
         let mut iter = ConcatIter::new(run);
         iter.seek_to_first().unwrap();
         assert!(!iter.valid());

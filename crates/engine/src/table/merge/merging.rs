@@ -76,7 +76,7 @@ enum Coverage {
 
 /// Merges child iterators, ordered newest source first, into one stream in internal order.
 #[derive(Debug)]
-pub struct MergingIter<I> {
+pub(crate) struct MergingIter<I> {
     children: Vec<I>,
     /// The valid children, sorted in iteration order; unused if `single`.
     order: Vec<Slot>,
@@ -112,14 +112,14 @@ pub struct MergingIter<I> {
 
 impl<I: InternalIterator> MergingIter<I> {
     /// Merges all entries of the children, newest source first; no range tombstones.
-    pub fn new(children: Vec<I>) -> Self {
+    pub(crate) fn new(children: Vec<I>) -> Self {
         Self::build(children, Vec::new(), SeqNo::MAX)
     }
 
     /// Merges the children, newest source first, for a reader at `snapshot`. `tombstones` pairs child indexes, in
     /// ascending order, with the range tombstones of their sources; a child may have any number of sets. Entries
     /// deleted by a tombstone at or below the snapshot are skipped. Entries newer than the snapshot are still returned.
-    pub fn with_tombstones(
+    pub(crate) fn with_tombstones(
         children: Vec<I>,
         tombstones: impl IntoIterator<Item = (usize, Arc<RangeTombstones>)>,
         snapshot: SeqNo,
@@ -162,20 +162,20 @@ impl<I: InternalIterator> MergingIter<I> {
     ///
     /// # Errors
     /// Propagates errors from the children.
-    pub fn allow(&mut self, steps: u64) -> Result<()> {
+    pub(crate) fn allow(&mut self, steps: u64) -> Result<()> {
         self.pauses = false;
         self.resume(steps)
     }
 
     /// Makes the iterator pause after skipping `steps` deleted entries and ranges. Until it is [resumed](Self::resume)
     /// or repositioned, it is not valid, but its current key can still be read.
-    pub fn pause_after(&mut self, steps: u64) {
+    pub(crate) fn pause_after(&mut self, steps: u64) {
         self.pauses = true;
         self.budget = steps;
     }
 
     /// Whether the iterator is paused.
-    pub fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         !self.paused.is_empty()
     }
 
@@ -183,7 +183,7 @@ impl<I: InternalIterator> MergingIter<I> {
     ///
     /// # Errors
     /// Propagates errors from the children.
-    pub fn resume(&mut self, steps: u64) -> Result<()> {
+    pub(crate) fn resume(&mut self, steps: u64) -> Result<()> {
         self.budget = steps;
         if self.is_paused() {
             self.order = std::mem::take(&mut self.paused);
@@ -192,18 +192,13 @@ impl<I: InternalIterator> MergingIter<I> {
     }
 
     /// Deducts one step from the budget.
-    pub fn spend(&mut self) {
+    pub(crate) fn spend(&mut self) {
         self.budget = self.budget.saturating_sub(1);
     }
 
     /// Whether the budget is spent.
-    pub fn is_spent(&self) -> bool {
+    pub(crate) fn is_spent(&self) -> bool {
         self.budget == 0
-    }
-
-    /// The children, newest first.
-    pub fn children(&self) -> &[I] {
-        &self.children
     }
 
     #[inline]
@@ -850,7 +845,7 @@ mod tests {
             iter.seek(b"k").unwrap();
             iter.seek_before(b"k").unwrap();
         }
-        assert!(iter.children().is_empty());
+        assert!(iter.children.is_empty());
     }
 
     #[test]
@@ -949,6 +944,6 @@ mod tests {
             iter.next().unwrap();
         }
         assert_eq!(iter.key(), [200]);
-        assert_eq!(iter.children()[0].steps.load(Relaxed), 0);
+        assert_eq!(iter.children[0].steps.load(Relaxed), 0);
     }
 }

@@ -19,9 +19,9 @@
 
 use crate::base::key::window;
 
-pub mod concat;
-pub mod merging;
-pub mod visible;
+pub(crate) mod concat;
+pub(crate) mod merging;
+pub(crate) mod visible;
 
 /// The first eight bytes of a key as a number; see [`window`].
 #[inline(always)]

@@ -23,7 +23,7 @@ const EXPIRY_BYTES: usize = 8;
 
 /// The snapshot, time, key range and direction of a read.
 #[derive(Clone, Debug)]
-pub struct View {
+pub(crate) struct View {
     /// Versions with a greater sequence number are invisible.
     pub snapshot: SeqNo,
     /// Read time in Unix milliseconds. Entries that expire at or before it are invisible.
@@ -38,7 +38,8 @@ pub struct View {
 
 impl View {
     /// A forward view of all keys.
-    pub fn all(snapshot: SeqNo, now_ms: u64) -> Self {
+    #[cfg(test)]
+    pub(crate) fn all(snapshot: SeqNo, now_ms: u64) -> Self {
         Self {
             snapshot,
             now_ms,
@@ -51,7 +52,7 @@ impl View {
 
 /// The result of [`VisibleIter::next_allowed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StepResult {
+pub(crate) enum StepResult {
     /// The iterator is at a visible entry.
     Found,
     /// The budget ran out. All keys before [`VisibleIter::key`] have been processed, but not that key itself.
@@ -74,7 +75,7 @@ enum State {
 
 /// Iterates over the visible entries in one direction.
 #[derive(Debug)]
-pub struct VisibleIter<I> {
+pub(crate) struct VisibleIter<I> {
     iter: I,
     view: View,
     state: State,
@@ -98,7 +99,7 @@ pub struct VisibleIter<I> {
 
 impl<I: InternalIterator> VisibleIter<I> {
     /// Iterates over the entries of `iter` that are visible in `view`. Nothing is read before the first move.
-    pub fn new(iter: I, view: View) -> Self {
+    pub(crate) fn new(iter: I, view: View) -> Self {
         let end_prefix = match &view.end {
             Bound::Included(end) | Bound::Excluded(end) => prefix_of(end),
             Bound::Unbounded => u64::MAX,
@@ -125,13 +126,8 @@ impl<I: InternalIterator> VisibleIter<I> {
     }
 
     /// The view that this iterator reads.
-    pub fn view(&self) -> &View {
+    pub(crate) fn view(&self) -> &View {
         &self.view
-    }
-
-    /// The inner iterator. In a forward scan it is positioned at the current entry.
-    pub fn inner(&self) -> &I {
-        &self.iter
     }
 
     /// Moves to the next visible entry in the view's direction. After the end or an error, returns `false` until the
@@ -145,7 +141,7 @@ impl<I: InternalIterator> VisibleIter<I> {
         clippy::should_implement_trait,
         reason = "a lending iterator cannot implement `Iterator`"
     )]
-    pub fn next(&mut self) -> Result<bool> {
+    pub(crate) fn next(&mut self) -> Result<bool> {
         let found = if self.view.reverse {
             self.next_reverse()
         } else {
@@ -162,7 +158,7 @@ impl<I: InternalIterator> VisibleIter<I> {
     ///
     /// # Errors
     /// Propagates errors from the sources.
-    pub fn seek(&mut self, key: &[u8]) -> Result<()> {
+    pub(crate) fn seek(&mut self, key: &[u8]) -> Result<()> {
         self.state = State::Ended;
         self.is_paused = false;
         let outside = if self.view.reverse {
@@ -193,7 +189,7 @@ impl<I: InternalIterator> VisibleIter<I> {
 
     /// The user key. REQUIRES, like the accessors below: the last move returned `true`.
     #[inline]
-    pub fn key(&self) -> &[u8] {
+    pub(crate) fn key(&self) -> &[u8] {
         if self.view.reverse {
             &self.key
         } else {
@@ -203,20 +199,20 @@ impl<I: InternalIterator> VisibleIter<I> {
 
     /// Sequence number and kind.
     #[inline]
-    pub fn trailer(&self) -> Trailer {
+    pub(crate) fn trailer(&self) -> Trailer {
         self.trailer
     }
 
     /// The entry's kind: a value with or without expiry, stored inline or in a blob file.
     #[inline]
-    pub fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> Kind {
         self.trailer.kind().unwrap_or(Kind::Put) // validated by the last move
     }
 
     /// The stored value without the expiry: the user's bytes, or the encoded pointer if the kind
     /// [is a blob](Kind::is_blob).
     #[inline]
-    pub fn raw_value(&self) -> &[u8] {
+    pub(crate) fn raw_value(&self) -> &[u8] {
         let value = if self.view.reverse {
             &self.value
         } else {
@@ -227,7 +223,7 @@ impl<I: InternalIterator> VisibleIter<I> {
 
     /// The entry's expiry time in Unix milliseconds, if any.
     #[inline]
-    pub fn expires_at_ms(&self) -> Option<u64> {
+    pub(crate) fn expires_at_ms(&self) -> Option<u64> {
         (self.skip != 0).then_some(self.expires_at_ms)
     }
 
@@ -386,13 +382,13 @@ impl<I: InternalIterator> VisibleIter<I> {
 impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
     /// Makes [`next`](Self::next) return `false` early, after skipping about `steps` deleted or expired keys in total.
     /// [`is_paused`](Self::is_paused) distinguishes a pause from the end, and [`resume`](Self::resume) continues.
-    pub fn pause_after(&mut self, steps: u64) {
+    pub(crate) fn pause_after(&mut self, steps: u64) {
         self.steps_until_pause = steps;
         self.iter.pause_after(steps);
     }
 
     /// Whether the last move paused. If so, [`position`](Self::position) is valid.
-    pub fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         self.is_paused || self.iter.is_paused()
     }
 
@@ -402,7 +398,7 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
     }
 
     /// The next key to examine, which may be deleted. REQUIRES: paused.
-    pub fn position(&self) -> &[u8] {
+    pub(crate) fn position(&self) -> &[u8] {
         self.iter.key()
     }
 
@@ -410,7 +406,7 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
     ///
     /// # Errors
     /// As for [`next`](Self::next).
-    pub fn resume(&mut self, steps: u64) -> Result<bool> {
+    pub(crate) fn resume(&mut self, steps: u64) -> Result<bool> {
         self.is_paused = false;
         self.steps_until_pause = steps;
         let resumed = self.iter.resume(steps);
@@ -427,7 +423,7 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
     ///
     /// # Errors
     /// Propagates errors from the sources.
-    pub fn allow(&mut self, steps: u64) -> Result<()> {
+    pub(crate) fn allow(&mut self, steps: u64) -> Result<()> {
         self.iter.allow(steps)
     }
 
@@ -436,7 +432,7 @@ impl<I: InternalIterator> VisibleIter<MergingIter<I>> {
     ///
     /// # Errors
     /// As for `next`.
-    pub fn next_allowed(&mut self) -> Result<StepResult> {
+    pub(crate) fn next_allowed(&mut self) -> Result<StepResult> {
         let moved = self.move_allowed();
         self.state = match moved {
             Ok(StepResult::Found) => State::Returned,
@@ -511,7 +507,7 @@ impl Decoded {
 /// Decodes the expiry time, in Unix milliseconds, at the start of an expiring value. Returns `None` if the value is too
 /// short, which means corruption.
 #[inline]
-pub fn expiry(value: &[u8]) -> Option<u64> {
+pub(crate) fn expiry(value: &[u8]) -> Option<u64> {
     value
         .first_chunk::<EXPIRY_BYTES>()
         .map(|bytes| u64::from_le_bytes(*bytes))
@@ -541,10 +537,6 @@ fn seek_at_or_before(
     buffer.push(0);
     iter.seek_before(buffer)
 }
-
-// Former name, kept for compatibility.
-#[doc(hidden)]
-pub use self::StepResult as Moved;
 
 #[cfg(test)]
 mod tests {

@@ -3,4 +3,4 @@
 mod formats;
 mod golden_db;
 mod old_calls;
-mod paths;
+mod options;

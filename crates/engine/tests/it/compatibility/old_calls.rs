@@ -48,7 +48,7 @@ fn next_of_a_scan_is_its_own_through_any_reference() -> Result<()> {
     assert!(!boxed.next()?);
 
     let scan = db.scan(&namespace, ScanOptions::prefix("a".as_ref()))?;
-    let mut pairs: firn_engine::read::Pairs = scan.into_iter();
+    let mut pairs: firn_engine::types::Pairs = scan.into_iter();
     let pair: (Vec<u8>, Vec<u8>) = pairs.next().unwrap()?;
     assert_eq!(pair, ("a".into(), "1".into()));
     Ok(())

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use firn_engine::db::key_sample::{KeySample, StoredEntries};
+use firn_engine::key_sample::{KeySample, StoredEntries};
 use firn_engine::{Db, Namespace, Result};
 use parking_lot::Mutex;
 

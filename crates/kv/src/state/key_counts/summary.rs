@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use firn_engine::db::key_sample::StoredEntries;
+use firn_engine::key_sample::StoredEntries;
 use firn_engine::{Db, Namespace, Result};
 use firn_replica::wire_struct;
 use parking_lot::{Condvar, Mutex};
