@@ -165,6 +165,8 @@ pub use crate::core::changefeed::KeptChanges;
 pub use crate::core::expiry_horizon::{ExpiryHold, ExpiryHolds, FrozenTime, WriteTimes};
 #[doc(hidden)]
 pub use crate::db::expiry::PinnedTime;
+#[doc(hidden)]
+pub use crate::transaction::range_set::{KeyRange, RangeSet};
 
 // For `firn-service`.
 #[doc(hidden)]

@@ -14,7 +14,7 @@
 //! 4. The snapshot is held until the commit has ended. So no compaction removes the evidence that the check needs, and
 //!    there are no spurious conflicts (see `read::unchanged`).
 
-mod emptied;
+pub(crate) mod range_set;
 mod retry;
 mod scan;
 mod state;

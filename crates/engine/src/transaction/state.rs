@@ -12,7 +12,7 @@ use crate::base::error::Result;
 use crate::base::key::{NamespaceId, SeqNo};
 use crate::base::read_set::ReadSet;
 use crate::read::ScanOptions;
-use crate::transaction::emptied::{EmptiedRanges, KeyRange};
+use crate::transaction::range_set::{KeyRange, RangeSet};
 use crate::tree::deleted_ranges::after;
 
 /// One operation of the batch.
@@ -98,7 +98,9 @@ pub(super) struct State {
     written: BTreeMap<NamespaceId, BTreeMap<Vec<u8>, usize>>,
     /// The index in `writes` after the last put. All later writes are deletes.
     puts_end: usize,
-    emptied: BTreeMap<NamespaceId, EmptiedRanges>,
+    /// The ranges in which the transaction has deleted every key. A loop that scans for the first key and deletes it
+    /// would take quadratic time, because each scan steps over all earlier deletes. So later scans start after these.
+    emptied: BTreeMap<NamespaceId, RangeSet>,
     /// The keys read so far. The ranges that `scans` have covered are added when the transaction ends.
     reads: ReadSet,
     scans: Vec<ScanRecord>,

@@ -7,6 +7,7 @@
 //! the changefeed.
 
 use bytes::Bytes;
+use firn_engine::KeyRange;
 use firn_engine::batch::Savepoint;
 use firn_replica::planted::{self, Bug};
 
@@ -51,7 +52,7 @@ impl WriteSet {
             batch.rollback_to(last.before);
         }
         for space in &mut self.namespaces {
-            for (start, end) in space.deleted.unemitted() {
+            for KeyRange { start, end } in space.deleted.unemitted() {
                 batch.delete_range(&space.namespace, start, end.as_deref())?;
             }
             space.deleted.mark_emitted();

@@ -1,8 +1,4 @@
-//! The key ranges in which a transaction has deleted every key.
-//!
-//! A loop that scans for the first key and deletes it would take quadratic time, because each scan steps over all of
-//! the earlier deletes. So a scan that has stepped over deletes records their range here, and later scans start after
-//! it.
+//! A set of keys that is given by ranges, such as those that a transaction has deleted.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -11,9 +7,11 @@ use crate::tree::deleted_ranges::after;
 
 /// The keys from `start` (inclusive) to `end` (exclusive). An `end` of `None` is unbounded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct KeyRange {
-    pub(super) start: Vec<u8>,
-    pub(super) end: Option<Vec<u8>>,
+pub struct KeyRange {
+    /// The first key.
+    pub start: Vec<u8>,
+    /// The end.
+    pub end: Option<Vec<u8>>,
 }
 
 impl KeyRange {
@@ -26,11 +24,11 @@ fn is_before(key: &[u8], end: Option<&[u8]>) -> bool {
     end.is_none_or(|end| key < end)
 }
 
-/// The emptied ranges of one namespace, as a map from start key to exclusive end key. No two overlap or touch.
+/// Ranges of keys, as a map from start key to exclusive end key. No two overlap or touch.
 #[derive(Debug, Default)]
-pub(super) struct EmptiedRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
+pub struct RangeSet(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
-impl EmptiedRanges {
+impl RangeSet {
     /// The range that contains `key`.
     fn around(&self, key: &[u8]) -> Option<KeyRange> {
         let mut earlier = self.0.range::<[u8], _>((Unbounded, Included(key)));
@@ -41,8 +39,25 @@ impl EmptiedRanges {
         })
     }
 
-    /// Records that a range has no keys.
-    pub(super) fn add(&mut self, mut range: KeyRange) {
+    /// Whether a range contains `key`.
+    #[inline]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        if self.0.is_empty() {
+            return false;
+        }
+        let mut earlier = self.0.range::<[u8], _>((Unbounded, Included(key)));
+        let last = earlier.next_back();
+        last.is_some_and(|(_, end)| is_before(key, end.as_deref()))
+    }
+
+    /// Whether the set has every key.
+    pub fn contains_all_keys(&self) -> bool {
+        let first = self.0.first_key_value();
+        first.is_some_and(|(start, end)| start.is_empty() && end.is_none())
+    }
+
+    /// Adds a range, joined with those that it overlaps or touches.
+    pub fn add(&mut self, mut range: KeyRange) {
         loop {
             let up_to_end = (Unbounded, range.end.as_deref().map_or(Unbounded, Included));
             let last = self.0.range::<[u8], _>(up_to_end).next_back();
@@ -59,7 +74,7 @@ impl EmptiedRanges {
         self.0.insert(range.start, range.end);
     }
 
-    /// Removes `key` from the range that contains it, because the transaction has put that key.
+    /// Removes `key` from the range that contains it.
     pub(super) fn split_at(&mut self, key: &[u8]) {
         let Some(KeyRange { start, end }) = self.around(key) else {
             return;
@@ -77,7 +92,7 @@ impl EmptiedRanges {
         }
     }
 
-    /// Cuts the emptied ranges off both ends of `range`.
+    /// Cuts the keys of the set off both ends of `range`.
     pub(super) fn trim(&self, mut range: KeyRange) -> KeyRange {
         let before_end = (Unbounded, range.end.as_deref().map_or(Unbounded, Excluded));
         if let Some((start, end)) = self.0.range::<[u8], _>(before_end).next_back() {
