@@ -365,8 +365,8 @@ impl Write {
         }
     }
 
-    /// Whether the write is accepted on a full disk. Deletes are. So are writes that may revoke access: a small write
-    /// to the namespace `users`, or a small part of a copy of the catalog.
+    /// Whether the write is accepted on a full disk. Deletes are. So is a small write to the namespace `users`, which
+    /// may revoke access, and a small copy of the catalog, which may also drop a namespace or an index.
     pub(crate) fn fits_full_disk(&self, db: &Db, users: Option<NamespaceId>) -> bool {
         self.is_removal || self.visibly_fits_full_disk(db, users)
     }
@@ -379,9 +379,8 @@ impl Write {
         if self.bytes.len() > MAX_FULL_DISK_BYTES {
             return false;
         }
-        let is_part = |step: &Step| matches!(step, Step::CopyCatalog { base, version } if version.number == *base);
         match self.parse() {
-            Some(Parsed::Step(write)) if is_part(&write.step) => true,
+            Some(Parsed::Step(write)) if matches!(write.step, Step::CopyCatalog { .. }) => true,
             Some(parsed) => parsed.into_batch().is_some_and(|(_, batch)| {
                 let mut operations = batch.operations().flatten();
                 operations.all(|operation| Some(operation.namespace) == users)

@@ -110,6 +110,7 @@ fn run_jobs(
             }
         });
     }
+    txn.mark_removal();
     Ok(Attempted::Ran(txn.batch, results))
 }
 

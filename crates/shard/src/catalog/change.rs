@@ -97,6 +97,7 @@ impl Serve for ChangeCall {
                     let mut part = Part::default();
                     let key = format!("{DROPPED}{name}");
                     add_edit(&mut part, CATALOG_NAMESPACE, key.as_bytes(), Some(&[]));
+                    part.is_removal = true;
                     catalog.write_own_catalog(part).await?;
                 }
                 store.drop_namespace(catalog.store.pool(), &name).await?;

@@ -12,6 +12,7 @@ use firn_io::codec::get_u64;
 use firn_replica::shard::operations::{append, deleted_span};
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{NamespaceKind, ShardId, results};
+use firn_replica::wire::{Reader, Wire};
 use firn_replica::wire_struct;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
 use firn_store::backend::write::check_condition_count;
@@ -83,12 +84,45 @@ pub struct Part {
     namespaces: Vec<String>,
     conditions: Vec<PartCondition>,
     operations: Vec<PartOperation>,
+    /// Whether a full disk accepts the part although it has puts, such as the new length of a list after a pop.
+    pub(crate) is_removal: bool,
 }
-wire_struct!(Part {
-    namespaces,
-    conditions,
-    operations
-});
+
+/// A removal is marked by one more namespace at the end, which no condition or operation uses. It repeats the first
+/// name, so a receiver that does not know the mark ignores it.
+impl Wire for Part {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self.namespaces.first() {
+            Some(first) if self.is_removal => {
+                let mut marked = self.namespaces.clone();
+                marked.push(first.clone());
+                marked.put(out);
+            }
+            _ => self.namespaces.put(out),
+        }
+        self.conditions.put(out);
+        self.operations.put(out);
+    }
+
+    fn get(r: &mut Reader<'_>) -> Option<Self> {
+        let mut namespaces: Vec<String> = Wire::get(r)?;
+        let conditions: Vec<PartCondition> = Wire::get(r)?;
+        let operations: Vec<PartOperation> = Wire::get(r)?;
+        let required = conditions.iter().map(|it| it.namespace);
+        let written = operations.iter().map(|it| it.namespace);
+        let last_used = required.chain(written).max();
+        let is_removal = last_used.is_some_and(|last| last as usize + 1 < namespaces.len());
+        if is_removal {
+            namespaces.pop();
+        }
+        Some(Self {
+            namespaces,
+            conditions,
+            operations,
+            is_removal,
+        })
+    }
+}
 
 impl Part {
     /// The subkeys that get a value.
@@ -156,6 +190,8 @@ impl Part {
 
     /// Adds the conditions and operations of another part.
     pub(crate) fn append(&mut self, other: Self) {
+        let adds_no_data = |part: &Self| part.is_removal || part.operations.is_empty();
+        self.is_removal = adds_no_data(self) && adds_no_data(&other);
         let first = self.namespaces.len() as u32;
         self.namespaces.extend(other.namespaces);
         for mut condition in other.conditions {
@@ -359,6 +395,9 @@ impl Router {
                 }
             }
         }
+        for share in shares.values_mut() {
+            share.part.is_removal = batch.0.fits_full_disk();
+        }
         Ok(shares)
     }
 
@@ -406,6 +445,9 @@ impl Router {
                 value: &operation.value,
             };
             append(&mut batch, local, operation.ttl_ms)?;
+        }
+        if part.is_removal {
+            batch.count_as_deletes();
         }
         let batch = Batch(batch);
         check_condition_count(&batch)?;

@@ -161,9 +161,7 @@ impl Attempt {
             self.wake(waiters, clock)?;
         }
         self.txn.require_scans();
-        if self.txn.removals == self.txn.batch.len() {
-            self.txn.batch.0.count_as_deletes();
-        }
+        self.txn.mark_removal();
         Ok(())
     }
 

@@ -68,6 +68,13 @@ impl Txn {
         self.writes.begin_step(false);
     }
 
+    /// Lets a full disk accept the batch if all its writes are removals. Call it once all steps have run.
+    pub fn mark_removal(&mut self) {
+        if self.removals == self.batch.len() {
+            self.batch.0.count_as_deletes();
+        }
+    }
+
     /// Discards the state of an attempt. Keeps its memory if it ran on an event loop, where it cannot have grown large.
     pub(super) fn clear(&mut self) {
         if self.may_block {

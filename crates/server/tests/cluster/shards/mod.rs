@@ -5,6 +5,7 @@ mod balance;
 mod catalog;
 mod client;
 mod clocks;
+mod full_disks;
 mod health;
 mod identity;
 mod isolation;
