@@ -22,5 +22,7 @@ pub enum Headroom {
         bytes: u64,
         /// Puts of this total size fit whenever any do.
         margin_bytes: u64,
+        /// A put of up to this size that does not fit should wait, because room is being made.
+        awaited_bytes: u64,
     },
 }

@@ -165,6 +165,8 @@ pub(crate) struct Balance {
     pub(crate) writable_bytes: u64,
     /// Below this size of `writable_bytes`, the store is at its limit.
     pub(crate) margin_bytes: u64,
+    /// The size of the files that the store writes.
+    pub(crate) file_bytes: u64,
     /// The size of the deletes that may be admitted without waiting for compactions.
     deletable_bytes: u64,
     /// Whether less than the step is left, because another program has taken it or writes could not be refused.
@@ -222,6 +224,7 @@ impl Ledger {
         Balance {
             writable_bytes,
             margin_bytes: last.file_bytes / SMALL_SHARE,
+            file_bytes: last.file_bytes,
             deletable_bytes: if is_taken {
                 u64::MAX
             } else {

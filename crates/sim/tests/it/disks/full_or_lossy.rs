@@ -179,10 +179,18 @@ fn s10_full_disks_everywhere_are_emptied_by_deleting() {
 /// Slow background jobs bring the nodes to their limit again and again, although the data fits.
 #[test]
 fn writers_wait_while_a_cluster_makes_room() {
+    overwrite_on_small_disks(100_000);
+}
+
+#[test]
+fn writers_of_large_values_wait_while_a_cluster_makes_room() {
+    overwrite_on_small_disks(500_000);
+}
+
+fn overwrite_on_small_disks(value_bytes: usize) {
     const DISK_BYTES: u64 = 48 << 20;
-    const BURST: u32 = 8;
-    const LARGE_VALUE_BYTES: usize = 100_000;
-    const LIVE_KEYS: u64 = 200;
+    const LIVE_BYTES: usize = 20_000_000;
+    const BURST_BYTES: usize = 1_000_000;
     simulate(async {
         let settings = Settings {
             memtable_bytes: 4 << 20,
@@ -200,9 +208,9 @@ fn writers_wait_while_a_cluster_makes_room() {
         let node = cluster.node(leader);
         for round in 0..100 {
             let mut burst = Vec::new();
-            for _ in 0..BURST {
-                let key = cluster.rng.below(LIVE_KEYS) as u32;
-                burst.push(node.propose(random_put(&mut cluster.rng, key, LARGE_VALUE_BYTES)));
+            for _ in 0..BURST_BYTES / value_bytes {
+                let key = cluster.rng.index(LIVE_BYTES / value_bytes) as u32;
+                burst.push(node.propose(random_put(&mut cluster.rng, key, value_bytes)));
             }
             for written in join_all(burst).await {
                 assert!(written.is_ok(), "round {round}: {written:?}");
