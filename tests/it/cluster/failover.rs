@@ -885,6 +885,7 @@ mod privileged {
         let node = &cluster.nodes[0];
         node.wait_for_log_text("starting again without data");
         cluster.wait_until_all_ready();
+        assert!(!node.log_text().contains("older copy"));
         for key in 0..KEYS {
             assert!(node.get(&key.to_string()) == value(1, key), "key {key}");
         }

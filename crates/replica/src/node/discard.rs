@@ -28,11 +28,17 @@
 use crate::message::{Response, SnapshotMeta, VoteRequest, VoteResponse};
 use crate::node::{Inner, Node};
 use crate::transfer::Shortage;
+use crate::types::LogId;
 
 impl Node {
     /// Whether the node has failed in order to discard its data. Shut it down, and start it again.
     pub fn must_discard_data(&self) -> bool {
         self.inner.machine.planned_floor().is_some()
+    }
+
+    /// The floor, if the node had discarded its data when it started.
+    pub fn floor(&self) -> Option<LogId> {
+        self.inner.floor
     }
 
     /// Whether the node has discarded its data, and has not caught up since.

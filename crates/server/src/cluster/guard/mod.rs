@@ -79,7 +79,8 @@ impl Guard {
         let evidence = Evidence {
             is_new,
             has_caught_up: is_new,
-            resumed_at: node.last_log_id().map(|id| id.index),
+            // A node that has discarded its data is no older copy: it votes as if its log reached the floor.
+            resumed_at: node.last_log_id().max(node.floor()).map(|id| id.index),
             seen_before: file.state().members.clone(),
             lag: Some("the node has just started".into()),
             ..Evidence::default()
