@@ -425,6 +425,10 @@ impl LogStore {
             return Ok(());
         }
         inner.index.purge(upto);
+        // A deleted segment keeps its space while it is open. If a read is running, the next purge closes it.
+        if let Some(mut lookup) = self.shared.lookup.try_lock() {
+            *lookup = Lookup::new(Arc::clone(&self.shared.env.fs), &self.shared.dir);
+        }
         // Find the oldest remaining entry now, not after the sync. By then a later purge that is not durable yet may
         // have dropped more entries, whose segments must not be released.
         let oldest = inner.index.slots.front().map(|slot| slot.lsn);
