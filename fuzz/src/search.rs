@@ -56,8 +56,8 @@ impl Corpus for OneDocument {
         Ok(Some(Content::Hash(FIELDS.map(field).into())))
     }
 
-    fn state(&self) -> Option<&[u8]> {
-        Some(&self.0)
+    fn state(&self) -> &[u8] {
+        &self.0
     }
 
     fn now_ms(&self) -> u64 {

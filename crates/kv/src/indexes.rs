@@ -24,8 +24,4 @@ pub trait Indexes: Debug + Send + Sync {
     /// Waits briefly for the indexes to catch up with the keys that have moved to this shard. Returns whether the move
     /// may send more.
     fn wait_to_move(&self) -> BoxFuture<'_, bool>;
-
-    /// Whether so many moved-in keys are still missing from an index in the legacy format that searches slow down.
-    /// Blocks.
-    fn have_legacy_backlog(&self) -> bool;
 }

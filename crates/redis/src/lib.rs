@@ -14,7 +14,7 @@
 //! | [`context`] | what a command runs on: its reads, pending writes, transaction and wait |
 //! | [`object`] | `DUMP`, `RESTORE`, `MEMORY USAGE` and `OBJECT ENCODING` for each type |
 //! | [`search`] | secondary indexes |
-//! | [`reclaim`] | deletes the subkeys and index entries of keys that are gone, and expired fields |
+//! | [`reclaim`] | deletes the subkeys of keys that are gone, and expired fields |
 //! | [`commands`] | the commands, one module per group |
 //! | [`script`] | Lua scripts and functions |
 //! | [`import`] | `FIRN.IMPORT`: batches of `firn import`, and the state of its follower |

@@ -20,9 +20,10 @@
 //! 3. Each row of the queue has a key that was never used before. So the row can be deleted without a condition on any
 //!    document.
 //!
-//! The *legacy* indexes of format version 8 are updated by the writing transaction itself, which then has a condition
-//! on the [`STAMP`] of the definitions. Every other write of a typed value gets a legacy mark, until a coverage says
-//! that no legacy index is left.
+//! Releases up to 0.1.5 update the *legacy* indexes of format version 8 in the writing transaction, which then has a
+//! condition on the [`STAMP`] of the definitions. Every other write of a typed value gets a legacy mark, until a
+//! coverage says that no legacy index is left. This release reads no legacy mark. It writes them because all replicas
+//! must apply a log entry alike, and because they keep the searches of 0.1.5 right.
 #![allow(
     clippy::big_endian_bytes,
     reason = "byte order must equal numeric order"
@@ -46,6 +47,8 @@ pub const STAMP: &[u8] = b"stamp";
 pub const ENTRIES: &str = "\u{1}entries";
 /// The first byte of a legacy mark.
 pub const MARK: u8 = 0;
+/// The first byte of the rows of a legacy index.
+pub const LEGACY_ROWS: u8 = 1;
 /// The key of the [`Coverage`].
 pub const COVERAGE: &[u8] = &[2];
 /// The first byte of the key of a row in the queue of marks.
@@ -64,12 +67,6 @@ const RANGE: u8 = 2;
 /// The legacy mark of a key.
 pub fn mark_of(namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
     [&[MARK][..], &namespace.0.to_be_bytes(), key].concat()
-}
-
-/// The namespace and the key of a legacy mark.
-pub fn read_mark(mark: &[u8]) -> Option<(NamespaceId, &[u8])> {
-    let (id, key) = mark.strip_prefix(&[MARK])?.split_first_chunk()?;
-    Some((NamespaceId(u32::from_be_bytes(*id)), key))
 }
 
 /// Extracts the version from the key of a queue row: the store's last version before the row was written. Zero if the

@@ -103,8 +103,8 @@ pub trait Corpus: Rows {
     /// schema's paths match.
     fn read(&self, key: &[u8], fields: Option<&[&[u8]]>) -> Result<Option<Content>>;
 
-    /// The encoded [state](crate::stored::State) of the index. `None` for a legacy index, of format version 8.
-    fn state(&self) -> Option<&[u8]>;
+    /// The encoded [state](crate::stored::State) of the index.
+    fn state(&self) -> &[u8];
 
     /// The current time, in Unix milliseconds. Nothing with a later deadline has expired.
     fn now_ms(&self) -> u64;

@@ -7,6 +7,7 @@ use firn_json::{Kind, Meter, Value};
 use crate::error::shown;
 use crate::geo::Point;
 use crate::schema::{Attribute, AttributeKind, Schema};
+use crate::text::words;
 use crate::vector::VectorType;
 use crate::words::number;
 
@@ -53,8 +54,6 @@ pub(crate) enum Item<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Values<'a> {
     pub(crate) items: Vec<Item<'a>>,
-    /// Whether the attribute is a hash field with an expiry, and so can disappear without a write.
-    pub(crate) expires: bool,
 }
 
 impl Values<'_> {
@@ -150,7 +149,6 @@ impl<'a> Document<'a> {
         let mut invalid = None;
         let mut values = Vec::with_capacity(schema.attributes.len());
         for (at, attribute) in schema.attributes.iter().enumerate() {
-            let mut expires = false;
             let items = match content {
                 Content::Json(json) => match schema.paths.get(at) {
                     Some(path) => items_of_json(attribute, path.select(Value::root(json), meter)?),
@@ -159,7 +157,6 @@ impl<'a> Document<'a> {
                 Content::Hash(fields) => {
                     match fields.iter().find(|it| it.name == attribute.identifier) {
                         Some(field) => {
-                            expires = field.expires;
                             item_of_field(attribute, &field.value).map(|item| vec![item])
                         }
                         None => Some(Vec::new()),
@@ -170,7 +167,7 @@ impl<'a> Document<'a> {
                 invalid.get_or_insert(attribute);
             }
             let items = items.unwrap_or_default();
-            values.push(Values { items, expires });
+            values.push(Values { items });
         }
         Ok(Self {
             schema,
@@ -217,10 +214,7 @@ impl<'a> Document<'a> {
     pub(crate) fn tokens(&self) -> impl Iterator<Item = Token<'_>> {
         let schema = self.schema;
         self.texts().flat_map(move |(attribute, text)| {
-            let words = schema
-                .tokenizer
-                .words(text)
-                .filter(move |word| !schema.is_stop_word(word));
+            let words = words(text).filter(move |word| !schema.is_stop_word(word));
             words.enumerate().map(move |(nth, word)| Token {
                 word,
                 attribute,

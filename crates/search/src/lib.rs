@@ -12,7 +12,7 @@
 //!
 //! Module order, bottom first (a module uses only modules before it in this list): `error`, `case`, `punctuation`,
 //! `text`, `words`, `pattern`, `geo`, `vector`, `schema`, `document`, `corpus`, `meters`, `terms`, `cursors`, `ids`,
-//! `stored`, `query`, `request`, `statistics`, `matching`, `hits`, `fields`, `legacy`, `find`.
+//! `stored`, `query`, `request`, `statistics`, `matching`, `hits`, `fields`, `find`.
 #![deny(missing_docs)]
 
 mod case;
@@ -25,7 +25,6 @@ mod find;
 mod geo;
 mod hits;
 mod ids;
-pub mod legacy;
 mod matching;
 mod meters;
 mod pattern;
@@ -48,7 +47,7 @@ pub use hits::{Found, Hit, Summary};
 pub use request::Request;
 pub use schema::{Attribute, AttributeKind, KeyType, MAX_KEY_BYTES, Schema};
 pub use statistics::Counts;
-pub use text::{Language, Tokenizer, fold};
+pub use text::{Language, fold};
 pub use vector::VectorType;
 
 #[cfg(test)]

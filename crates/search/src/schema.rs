@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use firn_json::{Path, Unlimited};
 
 use crate::error::{Result, invalid, shown, unsupported};
-use crate::text::{self, Language, STOP_WORDS, Tokenizer};
+use crate::text::{self, Language, STOP_WORDS};
 use crate::vector::VectorType;
 use crate::words::{Words, keyword, unknown};
 
@@ -114,8 +114,6 @@ pub struct Schema {
     pub score: f64,
     /// The language of its texts.
     pub language: Language,
-    /// How texts are split into words. No argument of `FT.CREATE` sets this.
-    pub tokenizer: Tokenizer,
     /// The options that only tune the memory of Redis.
     pub flags: Vec<&'static str>,
     /// The index's own stop words, sorted. `None` selects the default list.
@@ -337,7 +335,6 @@ impl Schema {
             prefixes: Vec::new(),
             score: 1.0,
             language: Language::ENGLISH,
-            tokenizer: Tokenizer::Unicode,
             flags: Vec::new(),
             stop_words: None,
             attributes: Vec::new(),

@@ -70,80 +70,67 @@ pub(crate) fn length_until(text: &[u8], is_end: impl Fn(u8) -> bool) -> usize {
     len.min(text.len())
 }
 
-/// Which characters separate words.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tokenizer {
-    /// Only ASCII punctuation and spaces, as in format version 8.
-    Ascii,
-    /// All punctuation and spaces.
-    Unicode,
+/// The length of the separator with which `text` begins.
+#[inline]
+pub(crate) fn separator_len(text: &[u8]) -> Option<usize> {
+    let first = *text.first()?;
+    if first.is_ascii() {
+        return is_separator(first).then_some(1);
+    }
+    punctuation::separator_len(text)
 }
 
-impl Tokenizer {
-    /// The length of the separator with which `text` begins.
-    #[inline]
-    pub(crate) fn separator_len(self, text: &[u8]) -> Option<usize> {
-        let first = *text.first()?;
-        if first.is_ascii() || self == Self::Ascii {
-            return is_separator(first).then_some(1);
+/// The length of the word at the start of `text`, including its backslashes. Only ASCII can be escaped. Some
+/// programs escape all punctuation in queries but not in documents, and their queries must still match.
+pub(crate) fn word_len(text: &[u8]) -> usize {
+    let mut len = 0;
+    while len < text.len() && separator_len(&text[len..]).is_none() {
+        let is_escape = matches!(text[len..], [b'\\', next, ..] if next.is_ascii());
+        len += if is_escape { 2 } else { 1 };
+    }
+    len.min(text.len())
+}
+
+/// The length of the *term* at the start of `text`, which is part of a query. A term is a sequence of words that
+/// are joined only by non-ASCII punctuation.
+pub(crate) fn term_len(text: &[u8]) -> usize {
+    let is_joining = |sign: &[u8]| {
+        !sign.is_ascii() && str::from_utf8(sign).is_ok_and(|sign| !sign.trim().is_empty())
+    };
+    let mut len = word_len(text);
+    while let Some(sign_len) = separator_len(&text[len..])
+        && is_joining(&text[len..len + sign_len])
+    {
+        len += sign_len;
+        len += word_len(&text[len..]);
+    }
+    len
+}
+
+/// Splits a term at its separators beyond ASCII. The parts keep their escapes, and may be empty.
+pub(crate) fn parts(term: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut rest = Some(term);
+    std::iter::from_fn(move || {
+        let text = rest?;
+        let mut len = word_len(text);
+        while text.get(len).is_some_and(u8::is_ascii) {
+            len += 1 + word_len(&text[len + 1..]);
         }
-        punctuation::separator_len(text)
-    }
+        rest = separator_len(&text[len..]).map(|sign_len| &text[len + sign_len..]);
+        Some(&text[..len])
+    })
+}
 
-    /// The length of the word at the start of `text`, including its backslashes. Only ASCII can be escaped. Some
-    /// programs escape all punctuation in queries but not in documents, and their queries must still match.
-    pub(crate) fn word_len(self, text: &[u8]) -> usize {
-        let mut len = 0;
-        while len < text.len() && self.separator_len(&text[len..]).is_none() {
-            let is_escape = matches!(text[len..], [b'\\', next, ..] if next.is_ascii());
-            len += if is_escape { 2 } else { 1 };
+/// The words of a text, in lower case.
+pub(crate) fn words(mut text: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
+    let all = std::iter::from_fn(move || {
+        while let Some(len) = separator_len(text) {
+            text = &text[len..];
         }
-        len.min(text.len())
-    }
-
-    /// The length of the *term* at the start of `text`, which is part of a query. A term is a sequence of words that
-    /// are joined only by non-ASCII punctuation.
-    pub(crate) fn term_len(self, text: &[u8]) -> usize {
-        let is_joining = |sign: &[u8]| {
-            !sign.is_ascii() && str::from_utf8(sign).is_ok_and(|sign| !sign.trim().is_empty())
-        };
-        let mut len = self.word_len(text);
-        while let Some(sign_len) = self.separator_len(&text[len..])
-            && is_joining(&text[len..len + sign_len])
-        {
-            len += sign_len;
-            len += self.word_len(&text[len..]);
-        }
-        len
-    }
-
-    /// Splits a term at its separators beyond ASCII. The parts keep their escapes, and may be empty.
-    pub(crate) fn parts(self, term: &[u8]) -> impl Iterator<Item = &[u8]> {
-        let mut rest = Some(term);
-        std::iter::from_fn(move || {
-            let text = rest?;
-            let mut len = self.word_len(text);
-            while text.get(len).is_some_and(u8::is_ascii) {
-                len += 1 + self.word_len(&text[len + 1..]);
-            }
-            rest = self
-                .separator_len(&text[len..])
-                .map(|sign_len| &text[len + sign_len..]);
-            Some(&text[..len])
-        })
-    }
-
-    /// The words of a text, in lower case.
-    pub(crate) fn words(self, mut text: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
-        let all = std::iter::from_fn(move || {
-            while let Some(len) = self.separator_len(text) {
-                text = &text[len..];
-            }
-            let word = text.split_off(..self.word_len(text))?;
-            (!word.is_empty()).then(|| fold(unescape(word)))
-        });
-        all.filter(|word| !word.is_empty())
-    }
+        let word = text.split_off(..word_len(text))?;
+        (!word.is_empty()).then(|| fold(unescape(word)))
+    });
+    all.filter(|word| !word.is_empty())
 }
 
 /// A language whose words have stems.

@@ -308,8 +308,8 @@ async fn reclaim(core: Core, mut phase: watch::Receiver<Phase>, task: Task, fiel
 /// Builds secondary indexes, indexes marked keys, and deletes dropped indexes.
 async fn maintain_indexes(core: Core, mut phase: watch::Receiver<Phase>, task: Task) {
     const MIN_PAUSE: Duration = Duration::from_millis(100);
-    /// After an idle step for legacy indexes, pause this many times as long as the step took. That keeps such steps
-    /// below 2 % of one CPU.
+    /// After an idle step while no index is maintained, pause this many times as long as the step took. That keeps such
+    /// steps below 2 % of one CPU.
     const IDLE_FACTOR: u32 = 50;
     let mut delay = MIN_PAUSE;
     let mut kept = None;

@@ -44,7 +44,7 @@ pub trait Host {
     fn require_document_writes(&self) -> CommandResult;
 
     /// Tells the secondary indexes of the writes that are not in the engine's batch yet.
-    fn index_writes(&mut self) -> CommandResult;
+    fn index_writes(&self);
 }
 
 /// What a batch has done, if its attempt commits.
@@ -78,10 +78,9 @@ impl KvBatch {
                 replaced.push((index as usize, later));
             } else if op.action.writes() {
                 apply(host, op)?;
-                host.index_writes()?;
+                host.index_writes();
                 host.txn().emit_writes()?;
-                // The key's own write is the last one in the batch, because its subkeys and index entries are written
-                // first.
+                // The key's own write is the last one in the batch, because its subkeys are written first.
                 write_index = host.txn().batch.len().checked_sub(1);
                 if op.action.range().is_none() {
                     last_writes.insert(scoped_key, write_index);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use firn_engine::formats;
 use firn_replica::index_marks::DEFINITIONS;
 use firn_replica::shard::SpanMap;
-use firn_search::{Language, Schema};
+use firn_search::Schema;
 use firn_store::access::Right;
 use firn_store::store::overdue::FirstDeadline;
 
@@ -62,7 +62,7 @@ pub(crate) fn create(context: &mut Context, args: Args<'_>) -> CommandResult {
     )
     .map_err(error_of)?;
     index.require(&context.ns, Right::Write)?;
-    context.require_format_version(formats::DOCUMENTS)?;
+    context.require_format_version(formats::GENERATIONS)?;
     context.require_blocking_pool()?;
     context.store().create_system_namespace(DEFINITIONS)?;
     let definitions = context.definitions()?;
@@ -72,11 +72,6 @@ pub(crate) fn create(context: &mut Context, args: Args<'_>) -> CommandResult {
     // The new index's name takes precedence over an equal alias, so the caller needs `write` on the aliased index too.
     if let Some(aliased) = definitions.by_alias(&index.namespace, &index.name) {
         aliased.require(&context.ns, Right::Write)?;
-    }
-    // A cluster creates legacy indexes until its operator raises the format version. A single server, or a language
-    // other than English, requires the format version with generations.
-    if !context.store().is_node() || index.schema.language != Language::ENGLISH {
-        context.require_format_version(formats::GENERATIONS)?;
     }
     let mut all = definitions.all.clone();
     all.push(index);

@@ -16,7 +16,6 @@ impl Context {
         self.scripts.calls.clear();
         self.scripts.errors = ErrorStats::default();
         self.reply_with_version = false;
-        self.lacks_indexes = false;
     }
 
     /// Runs an atomic step, and appends its writes to the batch. A step that fails is rolled back, but its reads stay
@@ -37,7 +36,9 @@ impl Context {
             done = self.run_without_expired_fields(db, &mut run);
         }
         self.expired_fields.forget();
-        let done = done.and_then(|()| self.update_indexes());
+        if done.is_ok() {
+            self.count_indexed_writes();
+        }
         let done = done.and_then(|()| match &mut self.txn.write_set {
             Some(writes) => Ok(writes.emit(&mut self.txn.batch)?),
             None => Ok(()),

@@ -71,8 +71,6 @@ pub struct Context {
     pub(crate) has_blocked: bool,
     /// Whether the running command replies with the version that it writes.
     reply_with_version: bool,
-    /// Whether the job has found in this attempt that the store has never had an index.
-    pub(crate) lacks_indexes: bool,
     /// Whether the current step of a job has run a command that may add data.
     pub(crate) adds_data: bool,
     /// Whether the command runs on the keys of several shards, without a cross-shard transaction.
@@ -111,7 +109,6 @@ impl Context {
             wait: None,
             has_blocked: false,
             reply_with_version: false,
-            lacks_indexes: false,
             adds_data: false,
             is_spread: false,
         }

@@ -9,18 +9,15 @@ use firn_kv::batch::{Found, KvBatch};
 use firn_store::budget::COUNTED_REPLY_BYTES;
 
 use crate::context::Context;
-use crate::error::{CommandError, CommandResult, into_coded, read_or_stop};
+use crate::error::{CommandError, CommandResult, read_or_stop};
 
 impl Host for Context {
     fn txn(&mut self) -> &mut Transaction {
         &mut self.txn
     }
 
-    fn index_writes(&mut self) -> CommandResult {
-        self.update_indexes().map_err(|error| match error {
-            CommandError::Error(_) => into_coded(error).into(),
-            typed => typed,
-        })
+    fn index_writes(&self) {
+        self.count_indexed_writes();
     }
 
     fn require_document_writes(&self) -> CommandResult {

@@ -8,6 +8,7 @@
 //! Credit finds the rows that cannot be looked up by key, such as a row in an expiry queue whose key was deleted long
 //! before its deadline.
 
+use firn_replica::shard::Span;
 use firn_replica::wire_struct;
 
 use crate::reclaim::findings::Findings;
@@ -98,12 +99,12 @@ impl Audit {
     pub(super) fn next_visit(&mut self, tables: &Tables) -> Option<Visit> {
         while self.has_work() {
             let next = &self.cursor.next;
-            let Some(table) = tables.by_id.get(&next.table) else {
+            if !tables.by_id.contains_key(&next.table) {
                 let later = tables.by_id.range(next.table..).next();
                 self.cursor.move_to(later.map(|(id, _)| *id));
                 continue;
-            };
-            let mut visit = Visit::new(Source::Audit, next.table, vec![table.all_rows()]);
+            }
+            let mut visit = Visit::new(Source::Audit, next.table, vec![Span::ALL]);
             visit.from.clone_from(&next.row);
             visit.limit = self.limit.unwrap_or(visit.limit);
             if !self.cursor.is_owing() {

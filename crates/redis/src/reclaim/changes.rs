@@ -1,5 +1,5 @@
-//! Reads the changefeed to learn which keys were written, because their old subkeys and index entries may be garbage. A
-//! plain write therefore need not read the value that it replaces.
+//! Reads the changefeed to learn which keys were written, because their old subkeys may be garbage. A plain write
+//! therefore need not read the value that it replaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,15 +52,13 @@ impl Suspects {
         }
     }
 
-    fn add_change(&mut self, id: TableId, table: &Table, change: Change<'_>) {
+    fn add_change(&mut self, id: TableId, change: Change<'_>) {
         let spans = match change {
-            Change::Put { key, .. } | Change::Delete { key } if table.covers(key) => {
-                table.rows_about(key, &successor(key))
+            Change::Put { key, .. } | Change::Delete { key } => {
+                Table::rows_about(key, &successor(key))
             }
-            Change::DeleteRange { start, end } if start < end => table.rows_about(start, end),
-            // An index refers to its namespace by name and outlives it, so all its rows are now suspect. Subkeys need
-            // no visit: they are in a namespace of their own, which is dropped as a whole.
-            Change::DropNamespace if matches!(id, TableId::Index { .. }) => vec![table.all_rows()],
+            Change::DeleteRange { start, end } if start < end => Table::rows_about(start, end),
+            // The subkeys of a dropped namespace need no visit, because their own namespace is dropped as a whole.
             _ => return,
         };
         for span in spans {
@@ -146,10 +144,11 @@ fn read_up_to(
     last: SeqNo,
     suspects: &mut Suspects,
 ) -> Option<WatchPosition> {
-    let mut by_owner = BTreeMap::<&str, Vec<_>>::new();
-    for (id, table) in &tables.by_id {
-        by_owner.entry(&table.owner).or_default().push((*id, table));
-    }
+    let by_owner: BTreeMap<&str, TableId> = tables
+        .by_id
+        .iter()
+        .map(|(id, table)| (table.owner.as_str(), *id))
+        .collect();
     let mut read_bytes = 0;
     while watch.next_version() <= last {
         let batch = match watch.step().ok()? {
@@ -158,8 +157,8 @@ fn read_up_to(
             Step::CaughtUp => return None,
         };
         for event in batch.events() {
-            for (id, table) in by_owner.get(event.namespace).into_iter().flatten() {
-                suspects.add_change(*id, table, event.change);
+            if let Some(id) = by_owner.get(event.namespace) {
+                suspects.add_change(*id, event.change);
             }
             // A large collection is written in chunks before its key is, so writes of subkeys count as well.
             if let Change::Put { key, .. } = event.change

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use firn_engine::Scan;
 use firn_store::backend::batch::Batch;
-use firn_store::error::{Error, Result};
+use firn_store::error::Error;
 
 /// The decision about one row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,20 +13,6 @@ pub(super) enum Verdict {
     Garbage,
     /// The row's key is being written, is locked or is moving, so a later visit must check the row again.
     Undecided,
-}
-
-/// Decides which rows of one table are garbage.
-pub(super) trait Judge {
-    /// Decides about the scan's current row, and adds the resulting writes and conditions to the batch.
-    fn judge(&mut self, row: &Scan) -> Result<Verdict>;
-
-    /// If the following rows share the verdict of this row: the key at which that group ends, so that the scan can skip
-    /// it.
-    fn end_of_group(&self, _row: &[u8]) -> Option<Vec<u8>> {
-        None
-    }
-
-    fn batch(&mut self) -> &mut Batch;
 }
 
 /// Expired hash fields. A command must delete them, rather than the batch, so that indexes, client caches and

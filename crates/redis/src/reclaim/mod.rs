@@ -1,6 +1,5 @@
-//! The reclaimer is the garbage collector for the rows that belong to keys that are gone: subkeys, legacy index entries
-//! and rows of the TTL index. It also runs the command that deletes expired hash fields. In a cluster only the leader
-//! runs it.
+//! The reclaimer is the garbage collector for the rows that belong to keys that are gone: subkeys, and rows of the TTL
+//! index. It also runs the command that deletes expired hash fields. In a cluster only the leader runs it.
 //!
 //! A command that deletes a key removes most of these rows itself. But a key can also expire, move to another shard, or
 //! be overwritten without a read. Three sources point the reclaimer to possible garbage:
@@ -11,13 +10,13 @@
 //! | the changefeed | what was overwritten, deleted or moved | 5 % of a CPU, and more while it finds garbage |
 //! | the audit, a cyclic scan of all rows | what the others have missed | the same, limited by the number of writes |
 //!
-//! A *table* is the set of subkeys of one namespace, or the rows of one index. A *visit* scans some ranges of one
-//! table, and decides for each row whether it is garbage.
+//! A *table* is the set of subkeys of one namespace. A *visit* scans some ranges of one table, and decides for each row
+//! whether it is garbage.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `table` | the tables of rows, and their queues |
-//! | `findings`, `subkeys`, `records` | the verdict on one row |
+//! | `findings`, `subkeys` | the verdict on one row |
 //! | `visit` | one step over some rows: a snapshot, verdicts and a batch |
 //! | `changes`, `audit` | the second and the third source |
 //! | `schedule` | which visits are next, and the stored progress |
@@ -41,7 +40,6 @@
 mod audit;
 mod changes;
 mod findings;
-mod records;
 mod run;
 mod schedule;
 mod subkeys;

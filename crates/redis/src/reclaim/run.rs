@@ -6,6 +6,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_engine::Durability;
 use firn_kv::storage::view::is_written;
+use firn_replica::shard::Span;
 use firn_replica::transport::BoxFuture;
 use firn_store::backend::expiry::EXPIRY_INTERVAL;
 use firn_store::error::{Error, Result};
@@ -107,7 +108,9 @@ impl Reclaimer {
         let store = &self.redis.store;
         let redis = Arc::clone(&self.redis);
         let schedule = Arc::clone(&self.schedule);
-        let plan = store.blocking(move || schedule.lock().plan(&redis)).await?;
+        let plan = store
+            .blocking(move || Ok(schedule.lock().plan(&redis)))
+            .await?;
         self.redis
             .kv
             .backlog
@@ -227,10 +230,7 @@ impl Redis {
             if !store.backend.is_leader() {
                 return Ok(0);
             }
-            let redis = Arc::clone(self);
-            let tables = store
-                .blocking(move || Tables::list(&redis, &redis.store.engine()))
-                .await?;
+            let tables = Tables::list(&store.engine());
             for name in &tables.orphans {
                 match store.backend.drop_namespace(store.pool(), name).await {
                     Err(error) if error.code == Code::NamespaceNotFound => {}
@@ -238,8 +238,8 @@ impl Redis {
                 }
             }
             let mut collections = 0;
-            for (&id, table) in &tables.by_id {
-                let mut visit = Visit::new(Source::Audit, id, vec![table.all_rows()]);
+            for &id in tables.by_id.keys() {
+                let mut visit = Visit::new(Source::Audit, id, vec![Span::ALL]);
                 let mut has_more = true;
                 while has_more {
                     let mut findings = self.examine(&visit).await?;

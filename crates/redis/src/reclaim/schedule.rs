@@ -3,11 +3,12 @@
 //!
 //! ```text
 //! in NAMESPACE   "progress" -> 1 u8 | version | next position | position up to which the audit owes | rows | rows
-//! position       := lap | 1 u8, namespace ID or 2 u8, index ID | row
+//! position       := lap | 1 u8, namespace ID | row
 //! ```
 //!
 //! The fields have the [encoding](firn_replica::wire) of their types. The garbage of all writes up to `version` has
-//! been deleted, or lies in the part that the audit still owes.
+//! been deleted, or lies in the part that the audit still owes. Releases up to 0.1.5 can also store a position in
+//! a legacy index, with the tag 2. Such progress is discarded, which costs one full audit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -158,7 +159,7 @@ impl Schedule {
     }
 
     /// Chooses the work of the next round. Blocks.
-    pub(super) fn plan(&mut self, redis: &Redis) -> Result<Plan> {
+    pub(super) fn plan(&mut self, redis: &Redis) -> Plan {
         let mut plan = Plan::default();
         let db = redis.store.engine().clone();
         let version = db.snapshot().seqno();
@@ -166,7 +167,7 @@ impl Schedule {
         let may_search = now >= self.search_at;
         let follows = may_search && now >= self.follow_at && self.changed.is_empty();
         if (follows || now >= self.poll_at) && !self.is_quiet(redis, version) {
-            self.tables = Tables::list(redis, &db)?;
+            self.tables = Tables::list(&db);
             plan.orphans = std::mem::take(&mut self.tables.orphans);
             self.poll_queues(redis, &db, version, &mut plan);
             self.poll_at = now + rest_after(now.elapsed() / 2);
@@ -183,7 +184,7 @@ impl Schedule {
             plan.visits.extend(self.changed.last().cloned());
             plan.visits.extend(self.audit.next_visit(&self.tables));
         }
-        Ok(plan)
+        plan
     }
 
     /// Begins a visit of each queue that has due rows.
@@ -196,7 +197,7 @@ impl Schedule {
         let until_ms = if is_unchanged { u64::MAX } else { now_ms };
         self.quiet_until_ms = until_ms;
         for (&id, table) in &self.tables.by_id {
-            for queue in table.queues() {
+            for queue in Table::queues() {
                 if self.due.contains_key(&(id, queue.clone())) {
                     continue;
                 }
@@ -328,9 +329,11 @@ mod tests {
 
     #[test]
     fn golden_progress() {
-        let golden = b"\x01\xac\x02\x03\x01\x05\x01k\x04\x02\x09\0\x07\x02";
+        let golden = b"\x01\xac\x02\x03\x01\x05\x01k\x04\x01\x09\0\x07\x02";
         let (version, cursor) = decode_progress(golden).unwrap();
         assert_eq!((version, cursor.lap_rows()), (300, 7));
         assert_eq!(encode_progress(SeqNo(version), &cursor), golden);
+        let in_legacy_index = b"\x01\xac\x02\x03\x01\x05\x01k\x04\x02\x09\0\x07\x02";
+        assert_eq!(decode_progress(in_legacy_index), None);
     }
 }

@@ -31,7 +31,7 @@ use firn_store::error::Result;
 use firn_store::txn::write_set::KeyEntry;
 
 use crate::context::Context;
-use crate::reclaim::findings::{ExpiredFields, Findings, Judge, Verdict};
+use crate::reclaim::findings::{ExpiredFields, Findings, Verdict};
 use crate::search::corpus::{reader, unreadable};
 use crate::state::Redis;
 
@@ -285,10 +285,9 @@ impl<'a> SubkeyJudge<'a> {
         self.batch.delete(&self.subkeys, row)?;
         Ok(Verdict::Garbage)
     }
-}
 
-impl Judge for SubkeyJudge<'_> {
-    fn judge(&mut self, row: &Scan) -> Result<Verdict> {
+    /// Decides about the scan's current row, and adds the resulting writes and conditions to the batch.
+    pub(super) fn judge(&mut self, row: &Scan) -> Result<Verdict> {
         if row.key().starts_with(&ttl_index::PREFIX) {
             return self.judge_field(row);
         }
@@ -302,11 +301,12 @@ impl Judge for SubkeyJudge<'_> {
         })
     }
 
-    fn end_of_group(&self, row: &[u8]) -> Option<Vec<u8>> {
+    /// If the following rows share the verdict of `row`: the key at which that group ends, for the scan to skip it.
+    pub(super) fn end_of_group(row: &[u8]) -> Option<Vec<u8>> {
         read_prefix(row).map(|(.., len)| end_of(&row[..len]))
     }
 
-    fn batch(&mut self) -> &mut Batch {
+    pub(super) fn batch(&mut self) -> &mut Batch {
         &mut self.batch
     }
 }

@@ -1,19 +1,14 @@
-//! The tables that the reclaimer cleans, and their expiry queues. A table is the set of subkeys of one namespace, or
-//! the rows of one legacy index.
+//! The tables that the reclaimer cleans, and their expiry queues. A table is the set of subkeys of one namespace.
 
 use std::collections::BTreeMap;
 
 use firn_engine::{Db, Namespace};
 use firn_kv::storage::{from_ordered, ordered, pointers, ttl_index};
-use firn_replica::index_marks::ENTRIES;
 use firn_replica::shard::Span;
 use firn_replica::wire_enum;
-use firn_store::backend::find_namespace;
-use firn_store::error::Result;
 use firn_store::store::system::owner_of_subkey_namespace;
 
-use crate::search::index::{Index, span_of};
-use crate::state::Redis;
+use crate::search::index::span_of;
 
 const SUBKEYS_OF_EMPTY_KEY: [u8; 2] = [0, 1];
 const SECOND_MS: u64 = 1_000;
@@ -22,18 +17,14 @@ const SECOND_MS: u64 = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TableId {
     Subkeys { owner: u32 },
-    Index { id: u64 },
 }
-wire_enum!(TableId { 1 => Subkeys { owner }, 2 => Index { id } });
+wire_enum!(TableId { 1 => Subkeys { owner } });
 
 impl TableId {
     /// The next greater ID, if there is one.
     pub(super) fn successor(self) -> Option<Self> {
-        match self {
-            Self::Subkeys { owner: u32::MAX } => Some(Self::Index { id: 0 }),
-            Self::Subkeys { owner } => Some(Self::Subkeys { owner: owner + 1 }),
-            Self::Index { id } => id.checked_add(1).map(|id| Self::Index { id }),
-        }
+        let Self::Subkeys { owner } = self;
+        owner.checked_add(1).map(|owner| Self::Subkeys { owner })
     }
 }
 
@@ -85,52 +76,27 @@ impl Queue {
     }
 }
 
-/// The subkeys of one namespace, or the rows of one index.
+/// The subkeys of one namespace.
 #[derive(Debug)]
 pub(super) struct Table {
     /// The namespace that has the rows.
     pub(super) rows: Namespace,
     /// The name of the namespace with the keys to which the rows belong.
     pub(super) owner: String,
-    index: Option<Index>,
 }
 
 impl Table {
-    pub(super) fn queues(&self) -> Vec<Queue> {
+    pub(super) fn queues() -> [Queue; 2] {
         let queue = |of, prefix| Queue { of, prefix };
-        match &self.index {
-            Some(index) => vec![queue(Expiring::Keys, index.deadline_prefix())],
-            None => vec![
-                queue(Expiring::Fields, ttl_index::PREFIX.to_vec()),
-                queue(Expiring::Keys, pointers::BY_DEADLINE.to_vec()),
-            ],
-        }
-    }
-
-    /// The rows that an audit visits.
-    pub(super) fn all_rows(&self) -> Span {
-        match &self.index {
-            Some(index) => span_of(&index.record_key(&[])),
-            None => Span::ALL,
-        }
-    }
-
-    /// Whether the table can have rows about a key.
-    pub(super) fn covers(&self, key: &[u8]) -> bool {
-        self.index
-            .as_ref()
-            .is_none_or(|index| index.schema.covers(key))
+        [
+            queue(Expiring::Fields, ttl_index::PREFIX.to_vec()),
+            queue(Expiring::Keys, pointers::BY_DEADLINE.to_vec()),
+        ]
     }
 
     /// The row ranges to visit in order to find all garbage of the keys in `start..end`, except their TTL index
     /// entries.
-    pub(super) fn rows_about(&self, start: &[u8], end: &[u8]) -> Vec<Span> {
-        if let Some(index) = &self.index {
-            return vec![Span::new(
-                &index.record_key(start),
-                Some(&index.record_key(end)),
-            )];
-        }
+    pub(super) fn rows_about(start: &[u8], end: &[u8]) -> Vec<Span> {
         let under = |prefix: &[u8]| Span {
             start: bound(prefix, start),
             end: Some(bound(prefix, end)),
@@ -169,8 +135,8 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    /// Lists the tables of `db`. May block.
-    pub(super) fn list(redis: &Redis, db: &Db) -> Result<Self> {
+    /// Lists the tables of `db`.
+    pub(super) fn list(db: &Db) -> Self {
         let mut tables = Self::default();
         let namespaces = db.namespaces();
         let names: BTreeMap<_, _> = namespaces.iter().map(|it| (it.id().0, it.name())).collect();
@@ -185,21 +151,9 @@ impl Tables {
             let table = Table {
                 rows: rows.clone(),
                 owner: (*name).to_owned(),
-                index: None,
             };
             tables.by_id.insert(TableId::Subkeys { owner }, table);
         }
-        let Some(entries) = find_namespace(db, ENTRIES)? else {
-            return Ok(tables);
-        };
-        for index in &redis.definitions_in(db, &db.snapshot())?.all {
-            let table = Table {
-                rows: entries.clone(),
-                owner: index.namespace.clone(),
-                index: Some(index.clone()),
-            };
-            tables.by_id.insert(TableId::Index { id: index.id }, table);
-        }
-        Ok(tables)
+        tables
     }
 }

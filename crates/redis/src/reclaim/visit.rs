@@ -11,11 +11,9 @@ use firn_store::backend::find_namespace;
 use firn_store::error::{Error, Result};
 use firn_store::store::system::subkey_namespace_name;
 
-use crate::reclaim::findings::{Findings, Judge, Verdict};
-use crate::reclaim::records::RecordJudge;
+use crate::reclaim::findings::{Findings, Verdict};
 use crate::reclaim::subkeys::SubkeyJudge;
 use crate::reclaim::table::{Expiring, Queue, TableId};
-use crate::search::legacy::reindex::Reindexer;
 use crate::state::Redis;
 
 /// The maximum number of rows that one step reads.
@@ -78,37 +76,20 @@ impl Visit {
         };
         let hull = Span::new(first.start.as_slice().max(&self.from), last.end.as_deref());
         let _instant = view.db.freeze_and_pin_time();
-        match self.table {
-            TableId::Subkeys { owner } => {
-                let rows = find_namespace(&view.db, &subkey_namespace_name(owner))?;
-                let owner = view
-                    .db
-                    .namespaces()
-                    .into_iter()
-                    .find(|it| it.id().0 == owner);
-                let (Some(owner), Some(rows)) = (owner, rows) else {
-                    return Ok(findings);
-                };
-                let scan = view.snapshot.scan(&rows, hull.scan_options())?;
-                let mut judge = SubkeyJudge::new(redis, &view, owner, rows, self.expires_fields());
-                self.judge_rows(scan, spans, &mut judge, &mut findings)?;
-                judge.finish(&mut findings);
-            }
-            TableId::Index { id } => {
-                let Some(work) = Reindexer::new(redis, view)? else {
-                    return Ok(findings);
-                };
-                let definitions = Arc::clone(&work.definitions);
-                let Some(index) = definitions.all.iter().find(|index| index.id == id) else {
-                    return Ok(findings);
-                };
-                let owner = find_namespace(&work.view.db, &index.namespace)?;
-                let scan = work.scan(&hull)?;
-                let mut judge = RecordJudge { work, index, owner };
-                self.judge_rows(scan, spans, &mut judge, &mut findings)?;
-                findings.batch = judge.work.take_batch()?;
-            }
-        }
+        let TableId::Subkeys { owner } = self.table;
+        let rows = find_namespace(&view.db, &subkey_namespace_name(owner))?;
+        let owner = view
+            .db
+            .namespaces()
+            .into_iter()
+            .find(|it| it.id().0 == owner);
+        let (Some(owner), Some(rows)) = (owner, rows) else {
+            return Ok(findings);
+        };
+        let scan = view.snapshot.scan(&rows, hull.scan_options())?;
+        let mut judge = SubkeyJudge::new(redis, &view, owner, rows, self.expires_fields());
+        self.judge_rows(scan, spans, &mut judge, &mut findings)?;
+        judge.finish(&mut findings);
         Ok(findings)
     }
 
@@ -118,7 +99,7 @@ impl Visit {
         &self,
         mut scan: Scan,
         mut spans: &[Span],
-        judge: &mut dyn Judge,
+        judge: &mut SubkeyJudge<'_>,
         findings: &mut Findings,
     ) -> Result<()> {
         let mut read_bytes = 0;
@@ -149,7 +130,7 @@ impl Visit {
                 }
                 Err(error) => return Err(error),
             }
-            if let Some(end) = judge.end_of_group(row) {
+            if let Some(end) = SubkeyJudge::end_of_group(row) {
                 scan.seek(&end)?;
             }
         }

@@ -6,7 +6,6 @@ use firn_kv::storage::document::Document;
 use firn_kv::storage::field::value_of;
 use firn_kv::storage::hash::{Fields, expiry_of};
 use firn_kv::storage::{Collection, Type};
-use firn_search::legacy::entries::Entries;
 use firn_search::stored::Stored;
 use firn_search::{Content, Field, KeyType, Schema};
 use firn_store::budget::Usage;
@@ -15,20 +14,10 @@ use firn_store::error::Error;
 use crate::context::Context;
 use crate::error::CommandError;
 
-/// The estimated CPU time to find the entries for each byte of a document, in nanoseconds.
-const WORK_PER_BYTE: usize = 30;
 /// The most memory that the words and values of a document need, for each of its bytes.
 const MEMORY_PER_BYTE: usize = 8;
 /// The memory for a document of fewer bytes than this is not charged to the memory budget.
 const MIN_COUNTED_BYTES: usize = 16 << 10;
-
-/// The stored type of the keys that an index covers.
-pub(crate) fn type_of(schema: &Schema) -> Type {
-    match schema.key_type {
-        KeyType::Hash => Type::Hash,
-        KeyType::Json => Type::Document,
-    }
-}
 
 /// Treats a key of another type as missing.
 fn unless_wrong_type<T>(read: Result<Option<T>, CommandError>) -> Result<Option<T>, CommandError> {
@@ -196,45 +185,8 @@ impl Context {
         Ok(deadlines.into_iter().min())
     }
 
-    /// Computes the legacy index entries for a key of the selected database. `None` if the key holds no document of the
-    /// schema's type.
-    pub(super) fn entries_of(
-        &mut self,
-        schema: &Schema,
-        key: &[u8],
-    ) -> Result<Option<Entries>, CommandError> {
-        match self.read_entries(schema, key) {
-            // Every retry would exceed the budget too, and so block the build and every write of the key. Index the
-            // document as oversized instead.
-            Err(CommandError::Failed(error)) if self.exceeds_budget(&error) => {
-                let expiry = self.view(key)?.and_then(|found| found.expiry);
-                Ok(Some(Entries::oversized(expiry.map(|expiry| expiry.at_ms))))
-            }
-            other => other,
-        }
-    }
-
     fn exceeds_budget(&self, error: &Error) -> bool {
         error.code == Code::InvalidArgument
             && error.limit == Some(self.store().limits().inflight_bytes)
-    }
-
-    fn read_entries(
-        &mut self,
-        schema: &Schema,
-        key: &[u8],
-    ) -> Result<Option<Entries>, CommandError> {
-        // Read a JSON document whole, because the work limit for its paths is derived from the size of the whole text.
-        let names = (schema.key_type == KeyType::Hash).then(|| schema.fields());
-        // Read at time 0, which includes expired fields, so that the entries do not depend on the current time.
-        let Some((content, deadline_ms)) = self.read_content(schema, key, names.as_deref(), 0)?
-        else {
-            return Ok(None);
-        };
-        self.spend(WORK_PER_BYTE * content.bytes())?;
-        if content.bytes() >= MIN_COUNTED_BYTES {
-            self.memory().add(content.bytes())?;
-        }
-        Ok(Some(Entries::new(schema, key, &content, deadline_ms)))
     }
 }

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
 use firn_api::code::Code;
-use firn_engine::{Db, Namespace, ScanOptions, Snapshot, formats};
-use firn_replica::index_marks::{ENTRIES, Mark, QUEUE, mark_of};
+use firn_engine::{Db, Namespace, ScanOptions, Snapshot};
+use firn_replica::index_marks::{ENTRIES, Mark, QUEUE};
 use firn_replica::shard::{Span, SpanMap};
 use firn_replica::wire::Reader;
 use firn_search::stored::{RECORD, State};
-use firn_search::{Content, Corpus, KeyList, Rows, Scan, Schema};
+use firn_search::{Content, Corpus, KeyList, Rows, Scan};
 use firn_store::access::Caller;
 use firn_store::backend::find_namespace;
 use firn_store::budget::Usage;
@@ -24,7 +24,6 @@ use crate::context::Context;
 use crate::error::CommandError;
 use crate::search::generation::{self, Generation};
 use crate::search::index::{Index, span_of};
-use crate::search::planted::{self, Bug};
 use crate::search::rows::{Allowance, StoredRows, Within, error_of, failed, scan_after};
 use crate::spec::{DataHandler, Table};
 use crate::state::Redis;
@@ -111,109 +110,69 @@ pub(crate) fn unreadable(key: &[u8], failure: CommandError) -> Error {
 /// The keys of [`Unfinished`], and a reader of their values.
 type UnfinishedReader = (BTreeSet<Vec<u8>>, RefCell<Box<Context>>);
 
-/// Which stored version of an index is read: the legacy rows, or a generation.
-#[derive(Clone)]
-pub(super) enum Form {
-    /// The legacy rows, with the stored position of their build. `None`: the rows must not be used.
-    Legacy(Option<Vec<u8>>),
-    Generation(Generation),
+/// The generations that an index has in a snapshot.
+pub(super) struct Builds {
+    /// The generation that matches the current definition. It may have no rows yet.
+    pub(super) current: Generation,
+    /// While `current` is still being built: the complete generation that it will replace.
+    pub(super) previous: Option<Generation>,
 }
 
-/// The forms that an index has in a snapshot.
-pub(super) struct Forms {
-    /// The form that matches the current definition. It may have no rows yet.
-    pub(super) current: Form,
-    /// While `current` is still being built: the complete form that it will replace.
-    pub(super) previous: Option<Form>,
-}
-
-impl Forms {
+impl Builds {
     pub(super) fn of(redis: &Redis, index: &Index, source: &Source<'_>) -> Result<Self> {
         let Source { db, snapshot, .. } = *source;
         let namespace = Some(source.namespace.id());
-        let entries = find_namespace(db, ENTRIES)?;
         let definitions = redis.definitions_in(db, snapshot)?;
         // The caller's `index` may be newer or older than the snapshot's definition. Use the latter only if they match.
         let defined = definitions
             .by_id(index.id)
             .filter(|it| it.arguments.len() == index.arguments.len());
-        let legacy_position = || match (&entries, defined) {
-            (Some(entries), Some(defined)) if !defined.amendments.is_altered => Ok::<_, Error>(
-                snapshot
-                    .get(entries, &index.build_key())?
-                    .map(|value| value.to_vec()),
-            ),
-            _ => Ok(None),
+        let mut all = match find_namespace(db, ENTRIES)? {
+            Some(entries) => generation::read(snapshot, &entries, index.id)?,
+            None => Vec::new(),
         };
-        if db.format_level() < formats::GENERATIONS {
-            return Ok(Self {
-                current: Form::Legacy(legacy_position()?),
-                previous: None,
-            });
-        }
-        let mut all = entries.as_ref().map_or(Ok(Vec::new()), |entries| {
-            generation::read(snapshot, entries, index.id)
-        })?;
         all.retain(|it| it.is_usable(namespace) && it.arguments <= index.arguments.len() as u64);
         let current = all.pop_if(|last| last.is_current(defined.unwrap_or(index)));
         let current = current.unwrap_or_else(|| Generation::new(index, namespace, 0));
-        let previous = match all.into_iter().rfind(|it| it.is_built) {
-            _ if current.is_built => None,
-            Some(built) => Some(Form::Generation(built)),
-            None => legacy_position()?.map(|position| Form::Legacy(Some(position))),
+        let previous = if current.is_built {
+            None
+        } else {
+            all.into_iter().rfind(|it| it.is_built)
         };
-        Ok(Self {
-            current: Form::Generation(current),
-            previous,
-        })
+        Ok(Self { current, previous })
     }
 }
 
-impl Form {
-    pub(super) fn schema(&self, index: &Index) -> Result<Arc<Schema>> {
-        match self {
-            Self::Legacy(_) => Ok(Arc::clone(index.legacy_schema())),
-            Self::Generation(generation) => index
-                .schema_with(generation.arguments)
-                .ok_or_else(|| error_of(firn_search::Error::Damaged)),
+impl Generation {
+    /// The key ranges that the first build has not indexed yet.
+    fn unbuilt(&self) -> Vec<Span> {
+        if self.is_built {
+            return Vec::new();
         }
-    }
-
-    /// The key ranges that the build of this form has not indexed yet.
-    fn unbuilt(&self, index: &Index) -> Vec<Span> {
-        match self {
-            Self::Legacy(position) => index.unbuilt_spans(position.as_deref()),
-            Self::Generation(generation) if generation.is_built => Vec::new(),
-            Self::Generation(generation) => generation
-                .outdated
-                .spans()
-                .iter()
-                .map(|(span, ())| span.clone())
-                .collect(),
-        }
+        let spans = self.outdated.spans().iter();
+        spans.map(|(span, ())| span.clone()).collect()
     }
 
     /// If a first build still has many keys to index, makes `FT.INFO` count only the keys that are indexed. Clients
     /// poll `FT.INFO` during a build, and each call would otherwise read all documents.
     pub(super) fn leave_out_long_build(&mut self, source: &Source<'_>) -> Result<()> {
         const MAX_READ_KEYS: usize = 20_000;
-        if let Self::Generation(generation) = self
-            && !generation.is_built
+        if !self.is_built
             && generation::has_keys(
                 source.snapshot,
                 source.namespace,
-                &generation.outdated,
+                &self.outdated,
                 MAX_READ_KEYS,
             )?
         {
-            generation.outdated = SpanMap::default();
+            self.outdated = SpanMap::default();
         }
         Ok(())
     }
 
-    /// Estimates how much of this form is built, from 0 to [`FULLY_BUILT`].
+    /// Estimates how much of this generation is built, from 0 to [`FULLY_BUILT`].
     pub(super) fn progress(&self, index: &Index, source: &Source<'_>) -> Result<u32> {
-        let unbuilt = self.unbuilt(index);
+        let unbuilt = self.unbuilt();
         if unbuilt.is_empty() {
             return Ok(FULLY_BUILT);
         }
@@ -236,8 +195,8 @@ impl Form {
 pub(super) struct StoredIndex<'a> {
     index: &'a Index,
     source: Source<'a>,
-    /// For a generation, the ranges that have marks are added to its outdated spans.
-    form: Form,
+    /// The ranges that have marks are added to its outdated spans.
+    generation: Generation,
     rows: StoredRows<'a>,
     marked: BTreeSet<Box<[u8]>>,
     stored: RefCell<Box<Context>>,
@@ -247,12 +206,13 @@ pub(super) struct StoredIndex<'a> {
 }
 
 impl<'a> StoredIndex<'a> {
+    /// Opens only the documents, for reading keys that are already known.
+    ///
     /// REQUIRES: the time of the database is frozen.
-    pub(super) fn open(
+    pub(super) fn without_rows(
         redis: &Arc<Redis>,
         index: &'a Index,
         mut source: Source<'a>,
-        form: Form,
         allowance: &'a Allowance<'a>,
     ) -> Result<Self> {
         let Source {
@@ -266,34 +226,44 @@ impl<'a> StoredIndex<'a> {
             context.txn.write_set = Some(Box::new(writes));
             Ok::<_, Error>((keys, RefCell::new(context)))
         });
-        let (entries, prefix) = match &form {
-            Form::Legacy(None) => (None, Vec::new()),
-            Form::Legacy(_) => (find_namespace(db, ENTRIES)?, index.key([&[], &[]])),
-            Form::Generation(generation) => (find_namespace(db, ENTRIES)?, generation.prefix()),
-        };
-        allowance.is_building.set(!form.unbuilt(index).is_empty());
-        let mut opened = Self {
+        Ok(Self {
             index,
             source,
-            form,
+            generation: Generation::new(index, None, 0),
             rows: StoredRows {
                 snapshot,
-                entries,
-                prefix,
+                entries: None,
+                prefix: Vec::new(),
                 allowance,
             },
             marked: BTreeSet::new(),
             stored: RefCell::new(reader(redis, db, snapshot, namespace)?),
             unfinished: unfinished.transpose()?,
             now_ms: redis.store.time_ms().max(db.expiry_horizon_ms()),
-        };
+        })
+    }
+
+    /// REQUIRES: the time of the database is frozen.
+    pub(super) fn open(
+        redis: &Arc<Redis>,
+        index: &'a Index,
+        source: Source<'a>,
+        generation: Generation,
+        allowance: &'a Allowance<'a>,
+    ) -> Result<Self> {
+        allowance.is_building.set(!generation.unbuilt().is_empty());
+        let mut opened = Self::without_rows(redis, index, source, allowance)?;
+        opened.rows.entries = find_namespace(opened.source.db, ENTRIES)?;
+        opened.rows.prefix = generation.prefix();
+        opened.generation = generation;
         opened.read_marks().map_err(error_of)?;
         if opened.marked.len() > FEW_MARKS || allowance.is_building.get() {
             redis.index_pace.hurry();
         }
         if redis.store.lacks_time()
-            && let Some(state) = opened.state()
-            && let Some(at_ms) = State::decode(state).map_err(error_of)?.first_deadline_ms()
+            && let Some(at_ms) = State::decode(opened.state())
+                .map_err(error_of)?
+                .first_deadline_ms()
         {
             // Report the deadline without a key, because any document could be the overdue one.
             (opened.source.on_deadline)(&[], at_ms);
@@ -302,10 +272,10 @@ impl<'a> StoredIndex<'a> {
     }
 
     fn read_marks(&mut self) -> firn_search::Result<()> {
-        let (Form::Generation(generation), Some(entries)) = (&mut self.form, &self.rows.entries)
-        else {
+        let Some(entries) = &self.rows.entries else {
             return Ok(());
         };
+        let generation = &mut self.generation;
         let mut scan = scan_after(
             self.source.snapshot,
             entries,
@@ -350,38 +320,6 @@ impl<'a> StoredIndex<'a> {
             Vec::new(),
             span.scan_options().keys_only(),
         )
-    }
-
-    fn unindexed_in_legacy(&self) -> firn_search::Result<Vec<Box<dyn Scan>>> {
-        let mut scans = Vec::new();
-        for span in self.form.unbuilt(self.index) {
-            scans.push(self.keys_in(&span)?);
-        }
-        if let Some(entries) = &self.rows.entries {
-            let id = self.source.namespace.id();
-            for prefix in self.index.schema.distinct_prefixes() {
-                let options = ScanOptions::prefix(&mark_of(id, prefix));
-                scans.push(scan_after(
-                    self.source.snapshot,
-                    entries,
-                    mark_of(id, &[]),
-                    options,
-                )?);
-            }
-        }
-        Ok(scans)
-    }
-
-    fn unindexed_in(&self, generation: &Generation) -> firn_search::Result<Vec<Box<dyn Scan>>> {
-        let mut unread = generation.outdated.clone();
-        for (span, ()) in self.source.excluded.spans() {
-            unread.remove(span);
-        }
-        let mut scans = Vec::from_iter(Within::open(&unread, &|span| self.keys_in(span))?);
-        scans.push(Box::new(KeyList::new(
-            self.marked.iter().cloned().collect(),
-        )));
-        Ok(scans)
     }
 }
 
@@ -431,10 +369,14 @@ impl Corpus for StoredIndex<'_> {
     }
 
     fn unindexed(&self) -> firn_search::Result<Vec<Box<dyn Scan>>> {
-        let mut scans = match &self.form {
-            Form::Legacy(_) => self.unindexed_in_legacy()?,
-            Form::Generation(generation) => self.unindexed_in(generation)?,
-        };
+        let mut unread = self.generation.outdated.clone();
+        for (span, ()) in self.source.excluded.spans() {
+            unread.remove(span);
+        }
+        let mut scans = Vec::from_iter(Within::open(&unread, &|span| self.keys_in(span))?);
+        scans.push(Box::new(KeyList::new(
+            self.marked.iter().cloned().collect(),
+        )));
         if let Some((keys, _)) = &self.unfinished {
             scans.push(Box::new(KeyList::new(
                 keys.iter().map(|key| key[..].into()).collect(),
@@ -445,10 +387,8 @@ impl Corpus for StoredIndex<'_> {
 
     fn stale_records(&self) -> firn_search::Result<Vec<Box<dyn Scan>>> {
         let mut scans = Vec::new();
-        if let Form::Generation(generation) = &self.form {
-            for spans in [&generation.outdated, &self.source.excluded] {
-                scans.extend(Within::open(spans, &|span| self.rows.records_in(span))?);
-            }
+        for spans in [&self.generation.outdated, &self.source.excluded] {
+            scans.extend(Within::open(spans, &|span| self.rows.records_in(span))?);
         }
         Ok(scans)
     }
@@ -462,12 +402,7 @@ impl Corpus for StoredIndex<'_> {
             _ => return Ok(None),
         };
         context.meter.release(Usage::Intermediate);
-        let now_ms = if planted::is(Bug::ExpiredField, &self.index.name) {
-            0
-        } else {
-            self.now_ms
-        };
-        let read = context.read_content(schema, key, fields, now_ms);
+        let read = context.read_content(schema, key, fields, self.now_ms);
         if let Some(at_ms) = context.first_deadline.take() {
             (self.source.on_deadline)(key, at_ms);
         }
@@ -481,11 +416,8 @@ impl Corpus for StoredIndex<'_> {
         Ok(content)
     }
 
-    fn state(&self) -> Option<&[u8]> {
-        match &self.form {
-            Form::Legacy(_) => None,
-            Form::Generation(generation) => Some(&generation.state),
-        }
+    fn state(&self) -> &[u8] {
+        &self.generation.state
     }
 
     fn now_ms(&self) -> u64 {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
-use firn_engine::{Condition, Db, Snapshot, formats};
+use firn_engine::{Db, Snapshot};
 use firn_replica::index_marks::{DEFINITIONS, STAMP};
 use firn_store::access::Right;
 use firn_store::backend::{ScopedNamespace, find_namespace};
@@ -52,7 +52,7 @@ impl Redis {
         list.map_or(Ok(Arc::default()), |list| self.parse_definitions(&list))
     }
 
-    /// Defines an index as release 0.1.2 does.
+    /// Defines an index without raising the format version, as release 0.1.2 does.
     #[cfg(test)]
     pub(crate) fn create_legacy_index(&self, namespace: &str, line: &str) {
         let store = &self.store;
@@ -104,44 +104,16 @@ impl Index {
 }
 
 impl Context {
-    /// Whether this transaction must write the entries of legacy indexes itself. If so, its keys get no legacy marks.
-    #[inline]
-    pub(super) fn writes_legacy_entries(&self) -> bool {
-        let has_begun = self
-            .txn
-            .write_set
-            .as_ref()
-            .is_some_and(|writes| writes.has_index_entries);
-        has_begun || self.store().engine().format_level() < formats::GENERATIONS
-    }
-
     /// The definitions of all indexes. In a transaction they are added to the read set.
     pub(crate) fn definitions(&mut self) -> Result<Arc<Definitions>, CommandError> {
         let Some(namespace) = self.store().system_namespace(DEFINITIONS)? else {
-            self.lacks_indexes = true;
             return Ok(Arc::default());
         };
-        let has_entries = self.txn.shard_reads.is_none() && self.writes_legacy_entries();
-        let Some(writes) = &mut self.txn.write_set else {
+        if self.txn.write_set.is_none() {
             let db = self.store().engine();
             return Ok(self.redis().definitions_in(&db, &db.snapshot())?);
-        };
-        // A condition on the stamp declares that the batch contains its own legacy index entries. A cross-shard batch
-        // contains none, so it must not read the stamp.
-        if has_entries {
-            writes.has_index_entries = true;
-            if std::mem::take(&mut writes.assumes_no_indexes) {
-                self.txn
-                    .batch
-                    .require(&namespace, STAMP, Condition::Absent)?;
-            }
-            let stamp = self.read_in_txn(&namespace, STAMP)?;
-            if let Some(cached) =
-                stamp.and_then(|stamp| self.redis().cached_definitions(&stamp.value))
-            {
-                return Ok(cached);
-            }
         }
+        // Do not read the stamp. A condition on it declares that the batch has its own legacy index entries.
         match self.read_in_txn(&namespace, LIST)? {
             Some(list) => Ok(self.redis().parse_definitions(&list.value)?),
             None => Ok(Arc::default()),
@@ -169,7 +141,6 @@ impl Context {
             .ok_or(CommandError::NeedsTransaction)?;
         writes.insert(&namespace, LIST, PendingWrite::plain(&list));
         writes.insert(&namespace, STAMP, PendingWrite::plain(&definitions.stamp));
-        self.lacks_indexes = false;
         Ok(())
     }
 

@@ -9,6 +9,7 @@
 //! A generation has the [encoding](firn_replica::wire) of its fields.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use firn_engine::key::NamespaceId;
 use firn_engine::{Namespace, ScanOptions, Snapshot};
@@ -16,13 +17,17 @@ use firn_kv::storage::view::View;
 use firn_replica::shard::{Span, SpanMap};
 use firn_replica::wire::Wire;
 use firn_replica::wire_struct;
+use firn_search::Schema;
 use firn_search::stored::State;
 use firn_store::error::Result;
 
 use crate::search::index::Index;
+use crate::search::rows::error_of;
 
 const GENERATIONS: u8 = 4;
 pub(super) const ROWS: u8 = 5;
+/// The length of the prefix of a generation's rows.
+pub(super) const PREFIX_BYTES: usize = 1 + size_of::<u64>();
 pub(super) const LAST_BATCH: &[u8] = &[6];
 /// The version of the row format, the tokenizer and the stemmers. A generation with another version is built again.
 const FORMAT: u16 = 1;
@@ -126,6 +131,13 @@ impl Generation {
     /// The prefix of its rows.
     pub(super) fn prefix(&self) -> Vec<u8> {
         [&[ROWS][..], &self.number.to_le_bytes()].concat()
+    }
+
+    /// The schema from which its rows are built.
+    pub(super) fn schema(&self, index: &Index) -> Result<Arc<Schema>> {
+        index
+            .schema_with(self.arguments)
+            .ok_or_else(|| error_of(firn_search::Error::Damaged))
     }
 
     pub(super) fn outdate(&mut self, index: &Index, span: &Span) {

@@ -1,33 +1,25 @@
-//! The definitions of indexes, and the keys of legacy ones. **Stored.**
+//! The definitions of indexes. **Stored.**
 //!
 //! ```text
 //! in DEFINITIONS   "stamp"                  -> random u64
 //!                  "list"                   -> 1 u8 | stamp | (ID | namespace | name | arguments of FT.CREATE)*
 //!                                           or 2 u8 | the same | for each index: rebuilds | is altered | aliases
-//! in ENTRIES       1 u8 | ID u64 | 'b'      -> 0 u8 | the next key to index, or 1 u8 once the index is built
-//!                  1 u8 | ID u64 | ...         the records and entries of firn-search
 //! ```
 //!
 //! The list has the [encoding](firn_replica::wire) of its types. It has version 2 only if that says more.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use firn_engine::key::prefix_end;
 use firn_replica::shard::Span;
 use firn_replica::wire::{Reader, Wire};
 use firn_replica::{index_marks, wire_struct};
-use firn_search::legacy::entries::{DEADLINE, RECORD};
-use firn_search::{Schema, Tokenizer};
+use firn_search::Schema;
 
 /// The key of all definitions.
 pub(super) const LIST: &[u8] = b"list";
 const PLAIN_LIST: u8 = 1;
 const AMENDED_LIST: u8 = 2;
-/// The first byte of the keys of every legacy index.
-pub(super) const INDEX: u8 = 1;
-const BUILD: u8 = b'b';
-const BUILDING: u8 = 0;
-const BUILT: u8 = 1;
 
 const _: () = assert!(index_marks::MAX_KEY_BYTES == firn_search::MAX_KEY_BYTES);
 
@@ -41,7 +33,6 @@ pub(crate) struct Index {
     pub(crate) arguments: Vec<Vec<u8>>,
     pub(crate) schema: Arc<Schema>,
     pub(crate) amendments: Amendments,
-    legacy_schema: OnceLock<Arc<Schema>>,
 }
 
 /// The changes to an index since `FT.CREATE`. They are not part of the definition that a search sends to other shards.
@@ -85,9 +76,6 @@ pub(crate) fn span_of(prefix: &[u8]) -> Span {
 }
 
 impl Index {
-    /// The length of the prefix of an index's keys.
-    pub(crate) const PREFIX_BYTES: usize = 1 + size_of::<u64>();
-
     pub(crate) fn new(
         id: u64,
         namespace: String,
@@ -102,21 +90,7 @@ impl Index {
             arguments,
             schema,
             amendments: Amendments::default(),
-            legacy_schema: OnceLock::new(),
         })
-    }
-
-    /// The schema as format version 8 reads it.
-    pub(super) fn legacy_schema(&self) -> &Arc<Schema> {
-        self.legacy_schema
-            .get_or_init(|| match Schema::parse(&slices(&self.arguments)) {
-                Ok(schema) => Arc::new(Schema {
-                    tokenizer: Tokenizer::Ascii,
-                    ..schema
-                }),
-                // Unreachable in practice: the same arguments were parsed when the index was created.
-                Err(_) => Arc::clone(&self.schema),
-            })
     }
 
     /// The schema that the index had when its definition consisted of only the first `arguments` arguments.
@@ -132,24 +106,6 @@ impl Index {
         self.amendments.aliases.iter().any(|own| own == alias)
     }
 
-    /// The key of a row of the legacy index: the index's prefix, followed by the two parts.
-    pub(crate) fn key(&self, [first, second]: [&[u8]; 2]) -> Vec<u8> {
-        [&[INDEX][..], &self.id.to_le_bytes(), first, second].concat()
-    }
-
-    pub(crate) fn record_key(&self, key: &[u8]) -> Vec<u8> {
-        self.key([&[RECORD], key])
-    }
-
-    /// The prefix of the entries that list documents by their deadlines.
-    pub(crate) fn deadline_prefix(&self) -> Vec<u8> {
-        self.key([&[DEADLINE], &[]])
-    }
-
-    pub(super) fn build_key(&self) -> Vec<u8> {
-        self.key([&[BUILD], &[]])
-    }
-
     pub(crate) fn covers(&self, namespace: &str, key: &[u8]) -> bool {
         self.schema.covers(key) && self.namespace == namespace
     }
@@ -162,24 +118,6 @@ impl Index {
             .map(span_of)
             .collect()
     }
-
-    /// The covered key ranges that a legacy build at this stored `position` has not indexed yet.
-    pub(super) fn unbuilt_spans(&self, position: Option<&[u8]>) -> Vec<Span> {
-        let rest = match position {
-            Some([BUILT]) => return Vec::new(),
-            Some([BUILDING, next @ ..]) => Span::new(next, None),
-            _ => Span::ALL,
-        };
-        self.spans()
-            .iter()
-            .filter_map(|span| span.intersect(&rest))
-            .collect()
-    }
-}
-
-/// Encodes the position of a legacy build. `next` is the next key to index, or `None` if the build has finished.
-pub(super) fn encode_position(next: Option<&[u8]>) -> Vec<u8> {
-    next.map_or(vec![BUILT], |next| [&[BUILDING], next].concat())
 }
 
 /// The indexes of all namespaces.
@@ -254,13 +192,7 @@ mod tests {
         let golden = b"\x01\x02st\x01\x82\x01\x02ns\x01i\x03\x06SCHEMA\x01a\x03TAG";
         let definitions = Definitions::decode(golden).unwrap();
         assert_eq!(definitions.encode(), golden);
-        let index = definitions.find("ns", b"i").unwrap();
-        assert_eq!(index.record_key(b"k"), b"\x01\x82\0\0\0\0\0\0\0rk");
-        assert_eq!(index.build_key(), b"\x01\x82\0\0\0\0\0\0\0b");
-        assert_eq!(
-            [Some(&b"k"[..]), None].map(encode_position),
-            [&b"\0k"[..], b"\x01"]
-        );
+        assert_eq!(definitions.find("ns", b"i").unwrap().id, 0x82);
         let amended = [b"\x02", &golden[1..], b"\x03\x01\x01\x01a"].concat();
         let definitions = Definitions::decode(&amended).unwrap();
         assert_eq!(definitions.encode(), amended);

@@ -27,8 +27,7 @@ impl Wire for SentCounts {
 /// What a shard is asked for. All phases of a search read the same snapshot.
 #[derive(Clone, Debug)]
 pub enum Phase {
-    /// Asks for `FT.INFO`, or for all hits up to the end of the page with their fields. Format version 8 has only this
-    /// phase.
+    /// Asks for `FT.INFO`, or for all hits up to the end of the page with their fields.
     Everything {},
     /// Asks for the document and word counts from which BM25 scores are computed.
     Count {},
@@ -54,7 +53,7 @@ wire_enum!(Phase {
     4 => Load { keys, found_at_ms },
 });
 
-/// The search result of one store or shard. Its encoding contains only what format version 8 sends.
+/// The search result of one store or shard. [`Answer`] encodes the fields that this encoding lacks.
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub(super) found: Found,

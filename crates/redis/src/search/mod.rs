@@ -19,8 +19,6 @@
 //! | `pace`, `on_write` | backpressure: writers and searches wait if the indexer is far behind |
 //! | `dropping` | the indexes that are being dropped, which the indexer need not maintain |
 //! | `verify` | compares indexes with their documents |
-//! | `legacy` | the indexes of format version 8 |
-//! | `planted` | deliberate bugs for the seeded test |
 //!
 //! # Invariants
 //!
@@ -34,6 +32,9 @@
 //!    snapshots, so it misses no write.
 //! 4. **Searches use the last complete generation.** An older generation is deleted only once its successor is
 //!    complete.
+//! 5. **The *legacy* rows of format version 8 are never read, and only deleted.** The previous release still searches
+//!    them, so they must stay true: no transaction has a condition on the stamp of the definitions, which gives each of
+//!    its documents a legacy mark, and those marks are deleted only together with the rows.
 //!
 //! **After a crash** or a failover, the indexer continues from the stored marks and spans. It has no other state.
 
@@ -43,12 +44,10 @@ pub(crate) mod definitions;
 pub(crate) mod dropping;
 mod generation;
 pub(crate) mod index;
-pub(crate) mod legacy;
 mod messages;
 mod on_write;
 mod other_shards;
 pub(crate) mod pace;
-mod planted;
 mod reply;
 pub(crate) mod rows;
 mod task;
@@ -59,7 +58,7 @@ pub use corpus::{Source, Unfinished};
 pub use messages::{Answer, Outcome, Phase};
 pub use pace::Admission;
 pub use task::{AskShards, Task};
-pub use upkeep::{Upkeep, has_legacy_backlog};
+pub use upkeep::Upkeep;
 pub use verify::verify;
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 use firn_store::txn::write_set::WriteSet;
 
 use crate::context::Context;
-use crate::error::{CommandResult, read_or_stop};
 use crate::state::Redis;
 
 impl Redis {
@@ -27,30 +26,13 @@ impl Context {
         redis.index_pace.record_marked(covered.count());
     }
 
-    /// Counts the step's indexed keys for backpressure, and writes their legacy index entries. Call it at the end of
-    /// each step.
+    /// Counts the step's indexed keys for backpressure. Call it at the end of each step.
     #[inline]
-    pub(crate) fn update_indexes(&mut self) -> CommandResult {
-        let txn = &self.txn;
-        let Some(writes) = &txn.write_set else {
-            return Ok(());
-        };
-        if self.redis().index_pace.is_on() {
+    pub(crate) fn count_indexed_writes(&self) {
+        if let Some(writes) = &self.txn.write_set
+            && self.redis().index_pace.is_on()
+        {
             self.count_marks(writes);
         }
-        // Writes over shards get legacy marks instead of entries.
-        if txn.shard_reads.is_some() || self.is_spread {
-            return Ok(());
-        }
-        if !self.lacks_indexes
-            && writes.typed_or_deleted().next().is_some()
-            && self.writes_legacy_entries()
-        {
-            read_or_stop(self.may_block, || self.write_entries())?;
-        }
-        if let Some(writes) = &mut self.txn.write_set {
-            writes.assumes_no_indexes |= self.lacks_indexes;
-        }
-        Ok(())
     }
 }

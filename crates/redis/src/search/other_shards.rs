@@ -7,7 +7,6 @@ use firn_kv::indexes::{IndexCredit, Indexes};
 use firn_replica::shard::Span;
 use firn_replica::transport::BoxFuture;
 
-use crate::search::upkeep::has_legacy_backlog;
 use crate::state::Redis;
 
 /// The longest wait that a write from another shard can afford. Its transaction may hold locks in other shards
@@ -46,9 +45,5 @@ impl Indexes for Redis {
 
     fn wait_to_move(&self) -> BoxFuture<'_, bool> {
         Box::pin(self.index_pace.wait_to_move())
-    }
-
-    fn have_legacy_backlog(&self) -> bool {
-        has_legacy_backlog(self).unwrap_or(false)
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_api::code::Code;
 use firn_engine::formats;
 use firn_replica::shard::Span;
 use firn_replica::transport::BoxFuture;
@@ -16,8 +17,9 @@ use firn_store::limits::check_reply_bytes;
 
 use crate::context::Context;
 use crate::error::{CommandError, CommandResult, command_error, command_error_with};
-use crate::search::corpus::{FULLY_BUILT, Form, Forms, Source, StoredIndex};
+use crate::search::corpus::{Builds, FULLY_BUILT, Source, StoredIndex};
 use crate::search::definitions::require_some_key;
+use crate::search::generation::Generation;
 use crate::search::index::{Index, slices};
 use crate::search::messages::{Answer, Outcome, Phase, SentCounts};
 use crate::search::reply;
@@ -44,6 +46,21 @@ pub struct Task {
 }
 wire_struct!(Task { index, arguments });
 
+/// Fails in a cluster whose format version has no generations. Only its operator can raise that version, and until then
+/// every search would read all documents. A single server raises it by itself.
+fn require_generations(store: &Store) -> Result<()> {
+    let current = store.engine().format_level();
+    if current >= formats::GENERATIONS || !store.is_node() {
+        return Ok(());
+    }
+    let detail = format!(
+        "searches need format version {}, but the cluster has {current}: once all nodes run this release, run `firn \
+         cluster upgrade`, after which the indexes are rebuilt by themselves",
+        formats::GENERATIONS
+    );
+    Err(Error::new(Code::Unsupported, detail))
+}
+
 impl Task {
     /// Looks up the command's index in this node's current state, checks the permission, and waits if the background
     /// indexer is far behind. Call it before taking the snapshot. Blocks.
@@ -62,6 +79,7 @@ impl Task {
             return Err(command_error_with(format!("No such index {name}")));
         };
         index.require(&context.ns, Right::Read)?;
+        require_generations(context.store())?;
         let task = Self {
             index: index.clone(),
             arguments,
@@ -100,13 +118,13 @@ impl Task {
     }
 
     fn summarize(&self, redis: &Arc<Redis>, source: Source<'_>) -> Result<Outcome> {
-        let forms = Forms::of(redis, &self.index, &source)?;
-        let progress = forms.current.progress(&self.index, &source)?;
-        let mut form = forms.previous.unwrap_or(forms.current);
-        form.leave_out_long_build(&source)?;
-        let schema = form.schema(&self.index)?;
+        let builds = Builds::of(redis, &self.index, &source)?;
+        let progress = builds.current.progress(&self.index, &source)?;
+        let mut generation = builds.previous.unwrap_or(builds.current);
+        generation.leave_out_long_build(&source)?;
+        let schema = generation.schema(&self.index)?;
         let allowance = Allowance::for_search(&redis.store, SUMMARY_TIMEOUT);
-        let corpus = StoredIndex::open(redis, &self.index, source, form, &allowance)?;
+        let corpus = StoredIndex::open(redis, &self.index, source, generation, &allowance)?;
         Ok(Outcome {
             summary: summarize(&schema, &corpus).map_err(error_of)?,
             progress,
@@ -114,17 +132,17 @@ impl Task {
         })
     }
 
-    /// Chooses the form of the index to search. Prefers the fully built form, unless the request uses a field that only
-    /// the newer form has.
-    fn form_for(&self, request: &Request<'_>, forms: Forms) -> Result<Form> {
-        let Some(previous) = forms.previous else {
-            return Ok(forms.current);
+    /// Chooses the generation to search. Prefers the fully built one, unless the request uses a field that only the
+    /// newer one has.
+    fn generation_for(&self, request: &Request<'_>, builds: Builds) -> Result<Generation> {
+        let Some(previous) = builds.previous else {
+            return Ok(builds.current);
         };
         let schema = previous.schema(&self.index)?;
         let has_fields = schema.attributes.len() == self.index.schema.attributes.len()
             || Request::parse(&schema, &slices(&self.arguments))
                 .is_ok_and(|it| it.finds_same_as(request));
-        Ok(if has_fields { previous } else { forms.current })
+        Ok(if has_fields { previous } else { builds.current })
     }
 
     /// Opens the index, and calls `work` with it and with the request. The request is parsed against the schema from
@@ -136,10 +154,10 @@ impl Task {
         request: &Request<'_>,
         work: &mut dyn FnMut(&Request<'_>, &mut StoredIndex<'_>) -> firn_search::Result<()>,
     ) -> Result<()> {
-        let form = self.form_for(request, Forms::of(redis, &self.index, &source)?)?;
-        let schema = form.schema(&self.index)?;
+        let generation = self.generation_for(request, Builds::of(redis, &self.index, &source)?)?;
+        let schema = generation.schema(&self.index)?;
         let allowance = Allowance::for_search(&redis.store, request.timeout);
-        let mut corpus = StoredIndex::open(redis, &self.index, source, form, &allowance)?;
+        let mut corpus = StoredIndex::open(redis, &self.index, source, generation, &allowance)?;
         if Arc::ptr_eq(&schema, &self.index.schema) {
             return work(request, &mut corpus).map_err(error_of);
         }
@@ -156,6 +174,7 @@ impl Task {
         source: Source<'_>,
         phase: &Phase,
     ) -> Result<Answer> {
+        require_generations(&redis.store)?;
         let _instant = source.db.freeze_and_pin_time();
         self.with_request(|request| {
             let Some(request) = request else {
@@ -183,7 +202,7 @@ impl Task {
         self.with_corpus(redis, source, request, &mut |finder, corpus| {
             let share = match phase {
                 Phase::Count {} => {
-                    answer.counts = finder.counts(corpus)?.map(SentCounts);
+                    answer.counts = Some(SentCounts(finder.counts(corpus)?));
                     return Ok(());
                 }
                 Phase::Find { is_alone: true, .. } => Share::Whole,
@@ -216,8 +235,7 @@ impl Task {
         let _expired = source.db.show_expired();
         source.on_deadline = &|_, _| {};
         let allowance = Allowance::for_search(&redis.store, request.timeout);
-        let mut corpus =
-            StoredIndex::open(redis, &self.index, source, Form::Legacy(None), &allowance)?;
+        let mut corpus = StoredIndex::without_rows(redis, &self.index, source, &allowance)?;
         corpus.now_ms = found_at_ms;
         let mut answer = Answer::default();
         let hits = &mut answer.outcome.found.hits;
@@ -246,23 +264,19 @@ impl Task {
                 return Ok(join_summaries(ask_all(Phase::Everything {}).await?));
             }
             let task = Arc::new(self.clone());
-            let mut phase = Phase::Everything {};
-            if store.engine().format_level() >= formats::GENERATIONS {
-                let own = Arc::clone(&task);
-                let needs_counts = move || {
-                    own.with_request(|request| Ok(request.is_some_and(Request::needs_counts)))
-                };
-                let mut counts = None;
-                if shards > 1 && store.blocking(needs_counts).await? {
-                    let answers = ask_all(Phase::Count {}).await?.into_iter();
-                    counts = Counts::sum(answers.map(|answer| Some(answer.counts?.0)).collect())
-                        .map(SentCounts);
-                }
-                phase = Phase::Find {
-                    counts,
-                    is_alone: shards == 1,
-                };
+            let own = Arc::clone(&task);
+            let needs_counts =
+                move || own.with_request(|request| Ok(request.is_some_and(Request::needs_counts)));
+            let mut counts = None;
+            if shards > 1 && store.blocking(needs_counts).await? {
+                let answers = ask_all(Phase::Count {}).await?.into_iter();
+                counts = Counts::sum(answers.map(|answer| Some(answer.counts?.0)).collect())
+                    .map(SentCounts);
             }
+            let phase = Phase::Find {
+                counts,
+                is_alone: shards == 1,
+            };
             let answers = ask_all(phase).await?;
             let memory = store.budget().account();
             for Answer { outcome, .. } in &answers {

@@ -358,17 +358,15 @@ fn counted_part<'p>(plan: &'p Plan<'p>) -> &'p Plan<'p> {
 impl Request<'_> {
     /// Finds the hits of one corpus that [`Request::page`] may need, without their fields.
     pub fn find(&self, corpus: &dyn Corpus, share: Share<'_>) -> Result<Found> {
-        let Some(state) = corpus.state() else {
-            return self.find_in_legacy(corpus);
-        };
         let filter = &self.query.filter;
         let mut misses = Misses::new(corpus);
         let statistics = match share {
             _ if !self.needs_counts() => None,
             Share::Part(Some(counts)) => Some(Statistics::new(filter, counts)),
-            _ => self
-                .count_and_sift(corpus, Some(&mut misses))?
-                .map(|counts| Statistics::new(filter, &counts)),
+            _ => {
+                let counts = self.count_and_sift(corpus, Some(&mut misses))?;
+                Some(Statistics::new(filter, &counts))
+            }
         };
         let statistics = statistics.as_ref();
         let mut results = Results {
@@ -385,7 +383,7 @@ impl Request<'_> {
                     results.total += results.read(key)?;
                 }
             }
-            None => self.find_all(state, share, &misses, &mut results)?,
+            None => self.find_all(share, &misses, &mut results)?,
         }
         let mut hits = results.best.into_hits();
         if statistics.is_some() && matches!(self.sort_key, SortKey::Attribute(_)) {
@@ -405,7 +403,6 @@ impl Request<'_> {
 
     fn find_all(
         &self,
-        state: &[u8],
         share: Share<'_>,
         misses: &Misses<'_>,
         results: &mut Results<'_>,
@@ -414,7 +411,7 @@ impl Request<'_> {
         let plan = Plan::of(&self.query.filter, &self.query, corpus)?;
         let counted_term = counted_part(&plan).as_term();
         let mut hidden_entries = 0;
-        let index = Trusted::open(self.schema, corpus, state, &mut |key, record| {
+        let index = Trusted::open(self.schema, corpus, &mut |key, record| {
             if let Some((term, record)) = counted_term.as_ref().zip(record) {
                 hidden_entries += u64::from(record.terms.contains_key(term));
             }

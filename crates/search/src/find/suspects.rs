@@ -14,7 +14,6 @@ use crate::find::sets::STEPS_PER_RECORD;
 use crate::find::text::TextReader;
 use crate::hits::Summary;
 use crate::ids::IdSet;
-use crate::legacy;
 use crate::matching::{Matcher, is_word};
 use crate::query::Text;
 use crate::request::Request;
@@ -84,13 +83,12 @@ impl<'a> Trusted<'a> {
     pub(super) fn open(
         schema: &'a Schema,
         corpus: &'a dyn Corpus,
-        state: &[u8],
         visit: VisitSuspect<'_>,
     ) -> Result<Self> {
         let mut index = Self {
             corpus,
             schema,
-            state: State::decode(state)?,
+            state: State::decode(corpus.state())?,
             hidden: IdSet::new(corpus),
             gone: IdSet::new(corpus),
             examined: IdSet::new(corpus),
@@ -219,9 +217,6 @@ impl<'a> Trusted<'a> {
 
 /// Counts the documents of an index.
 pub fn summarize(schema: &Schema, corpus: &dyn Corpus) -> Result<Summary> {
-    let Some(state) = corpus.state() else {
-        return legacy::search::summarize(schema, corpus);
-    };
     let fields = schema.fields();
     let read_into = |summary: &mut Summary, key: &[u8]| {
         if let Some(content) = corpus.read(key, Some(&fields))? {
@@ -230,9 +225,7 @@ pub fn summarize(schema: &Schema, corpus: &dyn Corpus) -> Result<Summary> {
         Ok(())
     };
     let mut summary = Summary::default();
-    let index = Trusted::open(schema, corpus, state, &mut |key, _| {
-        read_into(&mut summary, key)
-    })?;
+    let index = Trusted::open(schema, corpus, &mut |key, _| read_into(&mut summary, key))?;
     summary.documents += index.state.valid;
     summary.invalid += index.state.invalid;
     summary.bytes = corpus.estimate_bytes(&[], None)?;
@@ -253,8 +246,8 @@ pub fn summarize(schema: &Schema, corpus: &dyn Corpus) -> Result<Summary> {
 }
 
 impl Request<'_> {
-    /// Counts what the scores depend on. `None` for an index of format version 8, which can only estimate that.
-    pub fn counts(&self, corpus: &dyn Corpus) -> Result<Option<Counts>> {
+    /// Counts what the scores depend on.
+    pub fn counts(&self, corpus: &dyn Corpus) -> Result<Counts> {
         self.count_and_sift(corpus, None)
     }
 
@@ -263,10 +256,7 @@ impl Request<'_> {
         &self,
         corpus: &dyn Corpus,
         mut misses: Option<&mut Misses<'_>>,
-    ) -> Result<Option<Counts>> {
-        let Some(state) = corpus.state() else {
-            return Ok(None);
-        };
+    ) -> Result<Counts> {
         let schema = self.schema;
         let fields = schema.fields();
         let words = counted_words(&self.query.filter);
@@ -274,7 +264,7 @@ impl Request<'_> {
             having: vec![0; words.len()],
             ..Counts::default()
         };
-        let index = Trusted::open(schema, corpus, state, &mut |key, _| {
+        let index = Trusted::open(schema, corpus, &mut |key, _| {
             let Some(content) = corpus.read(key, Some(&fields))? else {
                 return Ok(());
             };
@@ -311,6 +301,6 @@ impl Request<'_> {
                 *having += found.all.len() as u64;
             }
         }
-        Ok(Some(counts))
+        Ok(counts)
     }
 }

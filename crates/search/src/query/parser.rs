@@ -79,7 +79,6 @@ pub(crate) fn parse(source: &[u8], schema: &Schema, settings: &Settings<'_>) -> 
         reader: Reader {
             source,
             at: 0,
-            tokenizer: schema.tokenizer,
             parameters: settings.parameters,
             parameter_bytes: 0,
         },
@@ -253,11 +252,8 @@ impl Parser<'_> {
         let parameter = quoted
             .strip_prefix(b"$")
             .and_then(|name| self.reader.value_of(name).ok());
-        let words = self
-            .schema
-            .tokenizer
-            .words(parameter.unwrap_or(quoted))
-            .filter_map(|word| self.word(word, false));
+        let words =
+            text::words(parameter.unwrap_or(quoted)).filter_map(|word| self.word(word, false));
         let words = words.take(MAX_CLAUSES + 1).collect();
         self.in_a_row(words)
     }
@@ -284,7 +280,7 @@ impl Parser<'_> {
 
     /// Splits a term into words in lower case. `None` stands for an empty part before or after a separator.
     fn parts_of(&mut self, term: &[u8], has_escapes: bool) -> Result<Vec<Option<Vec<u8>>>> {
-        let parts = Vec::from_iter(self.schema.tokenizer.parts(term).take(MAX_CLAUSES + 1));
+        let parts = Vec::from_iter(text::parts(term).take(MAX_CLAUSES + 1));
         self.count_words(parts.len())?;
         // A backslash before a separator stays with the part before it.
         let is_blank = |part: &&[u8]| part.is_empty() || parts.len() > 1 && *part == b"\\";

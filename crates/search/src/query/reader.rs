@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use crate::error::{Error, Result, invalid, shown};
-use crate::text::{Tokenizer, is_separator, length_until, unescape};
+use crate::text::{is_separator, length_until, separator_len, term_len, unescape, word_len};
 use crate::words::number;
 
 /// The bytes that have a meaning in a query. Other punctuation separates words, like a space.
@@ -18,7 +18,6 @@ const SHOWN_BYTES: usize = 16;
 pub(super) struct Reader<'a> {
     pub(super) source: &'a [u8],
     pub(super) at: usize,
-    pub(super) tokenizer: Tokenizer,
     /// The arguments of `PARAMS`: alternating names and values.
     pub(super) parameters: &'a [&'a [u8]],
     /// The total bytes of the parameter values substituted so far. A parameter counts each time that it is used.
@@ -47,7 +46,7 @@ impl<'a> Reader<'a> {
     pub(super) fn peek(&mut self) -> Option<u8> {
         loop {
             let byte = *self.rest().first()?;
-            match self.tokenizer.separator_len(self.rest()) {
+            match separator_len(self.rest()) {
                 Some(len) if !SYNTAX.contains(&byte) && !self.rest().starts_with(b"=>") => {
                     self.at += len
                 }
@@ -58,7 +57,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a term of a text, with its escapes.
     pub(super) fn term(&mut self) -> Result<&'a [u8]> {
-        let term = &self.rest()[..self.tokenizer.term_len(self.rest())];
+        let term = &self.rest()[..term_len(self.rest())];
         self.at += term.len();
         if unescape(term).is_empty() {
             return Err(self.error("a word"));
@@ -70,9 +69,7 @@ impl<'a> Reader<'a> {
     /// negation.
     pub(super) fn take_hyphen(&mut self) -> bool {
         let is_joining = match self.rest() {
-            [b'-', next @ ..] => {
-                self.tokenizer == Tokenizer::Unicode && self.tokenizer.word_len(next) > 0
-            }
+            [b'-', next @ ..] => word_len(next) > 0,
             _ => false,
         };
         is_joining && self.take_adjacent("-")

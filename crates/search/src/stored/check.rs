@@ -156,7 +156,7 @@ pub fn check(
     mut keys: Vec<Box<dyn Scan>>,
     read: ReadDocument<'_>,
 ) -> Result<Option<String>> {
-    let state = State::decode(corpus.state().unwrap_or_default())?;
+    let state = State::decode(corpus.state())?;
     let mut checker = Checker {
         corpus,
         schema,

@@ -169,14 +169,13 @@ fn segments_stay_few_and_deleted_documents_leave_no_row() {
 
 #[test]
 fn a_document_with_too_many_terms_has_one_entry_and_is_still_found() {
-    for mut index in [Index::new("SCHEMA a TAG"), Index::legacy("SCHEMA a TAG")] {
-        let key = "k".repeat(1_000);
-        let tags: Vec<_> = (0..2_000).map(|number| format!("w{number}")).collect();
-        index.put(&key, hash(&[("a", tags.join(","))]));
-        assert_eq!(index.entries.len(), 2);
-        assert_eq!(index.keys("@a:{w1999}", ""), key);
-        assert_eq!(index.keys("@a:{w2000}", ""), "");
-    }
+    let mut index = Index::new("SCHEMA a TAG");
+    let key = "k".repeat(1_000);
+    let tags: Vec<_> = (0..2_000).map(|number| format!("w{number}")).collect();
+    index.put(&key, hash(&[("a", tags.join(","))]));
+    assert_eq!(index.entries.len(), 2);
+    assert_eq!(index.keys("@a:{w1999}", ""), key);
+    assert_eq!(index.keys("@a:{w2000}", ""), "");
 }
 
 #[test]

@@ -189,40 +189,6 @@ fn what_is_wrong_or_left_out_is_refused_by_name() {
 }
 
 #[test]
-fn golden_entries() {
-    let mut index = Index::legacy(
-        "SCHEMA t TEXT g TAG n NUMERIC p GEO m TAG INDEXMISSING v VECTOR FLAT 6 TYPE INT8 DIM 1 DISTANCE_METRIC L2",
-    );
-    let fields = [
-        ("t", "The Cats"),
-        ("g", "A\0b"),
-        ("n", "-2"),
-        ("p", "0,0"),
-        ("v", "\x7f"),
-    ];
-    index.put("k", hash(&fields));
-    let keys: Vec<&[u8]> = index.entries.keys().map(Vec::as_slice).collect();
-    let golden: [&[u8]; 8] = [
-        b"g\0\x03\x03\x84\x6b\x49\xd2\x00k",
-        b"m\0\x04k",
-        b"n\0\x02\x3f\xff\xff\xff\xff\xff\xff\xffk",
-        b"rk",
-        b"scat\0k",
-        b"t\0\x01a\x01\0k",
-        b"v\0\x05k",
-        b"wcats\0k",
-    ];
-    assert_eq!(keys, golden);
-    let header = [1.0_f64, 127.0, 0.0].map(f64::to_le_bytes).concat();
-    assert_eq!(
-        index.entries[golden[6]],
-        [&header[..], &[127], &[0; 15]].concat()
-    );
-    let record = &index.entries[golden[3]];
-    assert!(record.starts_with(b"\0\x01\0\0\0") && record.ends_with(b"\x03\0v\0\x05\x06\0wcats\0"));
-}
-
-#[test]
 fn a_path_that_is_much_work_hides_no_document() {
     let mut index = Index::new(r#"ON JSON SCHEMA $.a[?(@=~"^\\w+@\\w+$")] AS t TAG $.k AS k TAG"#);
     let json = format!(
@@ -318,7 +284,7 @@ fn golden_rows() {
         golden
     );
     let state = b"\0\x02\x01\x01\x01\0\x02\x82\x02\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x01\0\0\x02\x01\0\x17\0";
-    assert_eq!(index.state.unwrap(), state);
+    assert_eq!(index.state, state);
 }
 
 #[test]
@@ -376,32 +342,30 @@ fn a_word_on_which_the_stemmer_panics_is_indexed_as_it_is() {
 }
 
 #[test]
-fn a_term_with_typographic_punctuation_is_one_clause_in_both_forms() {
-    let definition = "SCHEMA t TEXT other TEXT";
-    for mut index in [Index::legacy(definition), Index::new(definition)] {
-        index.put(
-            "a",
-            hash(&[("t", "O\u{2019}Brien it\u{2019}s gpt\u{2011}4 x\\\u{2019}y")]),
-        );
-        index.put("b", hash(&[("t", "4 gpt o"), ("other", "brien")]));
-        for (query, expected) in [
-            ("@t:O\u{2019}Brien", "a"),
-            ("-O\u{2019}Brien", "b"),
-            ("O\\\u{2019}Brien", "a"),
-            ("\"O\\\u{2019}Brien\"", "a"),
-            ("@t:O\\\u{2019}Br*", "a"),
-            ("gpt \\\u{2026}", ""),
-            ("gpt\u{2011}4", "a"),
-            ("x\\\u{2019}y", "a"),
-            ("$name", "a"),
-            ("$name $dots", ""),
-            ("@t:%O\u{2019}Brian%", "a"),
-            ("@t:w'it\u{2019}s*'", "a"),
-            ("@t:O\u{2019}Br*", "a"),
-            ("@t:*\u{2019}Brien", "a"),
-        ] {
-            let options = "PARAMS 4 name O\u{2019}Brien dots \u{2026} DIALECT 2";
-            assert_eq!(index.keys(query, options), expected, "{query}");
-        }
+fn a_term_with_typographic_punctuation_is_one_clause() {
+    let mut index = Index::new("SCHEMA t TEXT other TEXT");
+    index.put(
+        "a",
+        hash(&[("t", "O\u{2019}Brien it\u{2019}s gpt\u{2011}4 x\\\u{2019}y")]),
+    );
+    index.put("b", hash(&[("t", "4 gpt o"), ("other", "brien")]));
+    for (query, expected) in [
+        ("@t:O\u{2019}Brien", "a"),
+        ("-O\u{2019}Brien", "b"),
+        ("O\\\u{2019}Brien", "a"),
+        ("\"O\\\u{2019}Brien\"", "a"),
+        ("@t:O\\\u{2019}Br*", "a"),
+        ("gpt \\\u{2026}", ""),
+        ("gpt\u{2011}4", "a"),
+        ("x\\\u{2019}y", "a"),
+        ("$name", "a"),
+        ("$name $dots", ""),
+        ("@t:%O\u{2019}Brian%", "a"),
+        ("@t:w'it\u{2019}s*'", "a"),
+        ("@t:O\u{2019}Br*", "a"),
+        ("@t:*\u{2019}Brien", "a"),
+    ] {
+        let options = "PARAMS 4 name O\u{2019}Brien dots \u{2026} DIALECT 2";
+        assert_eq!(index.keys(query, options), expected, "{query}");
     }
 }

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::rc::Rc;
 
-use crate::legacy::entries::{Entries, RECORD, changes};
 use crate::stored::{State, Stored, Writer, check};
 use crate::{Content, Corpus, Error, Field, Found, KeyList, Request, Result, Rows, Scan, Schema};
 
@@ -68,8 +67,7 @@ struct Index {
     schema: Schema,
     documents: BTreeMap<Vec<u8>, Stored>,
     entries: Table,
-    /// `None` in format version 8.
-    state: Option<Vec<u8>>,
+    state: Vec<u8>,
     /// The keys that were written since the last batch. An index that never has a batch is a scan.
     marked: BTreeSet<Vec<u8>>,
     now_ms: u64,
@@ -108,7 +106,7 @@ impl Index {
             schema: Schema::parse(&split(definition)).unwrap(),
             documents: BTreeMap::new(),
             entries: Table::default(),
-            state: Some(State::new(0).encode()),
+            state: State::new(0).encode(),
             marked: BTreeSet::new(),
             now_ms: 0,
             reads: Cell::new(0),
@@ -116,15 +114,8 @@ impl Index {
         }
     }
 
-    fn legacy(definition: &str) -> Self {
-        Self {
-            state: None,
-            ..Self::new(definition)
-        }
-    }
-
     fn state(&self) -> State {
-        State::decode(self.state.as_ref().unwrap()).unwrap()
+        State::decode(&self.state).unwrap()
     }
 
     fn write(&mut self, key: &str, content: Content, deadline_ms: Option<u64>) {
@@ -161,25 +152,9 @@ impl Index {
         };
     }
 
-    /// A delete leaves its entries behind.
-    fn index_in_legacy(&mut self, key: &[u8]) {
-        let Some(content) = self.read(key, None).unwrap() else {
-            return;
-        };
-        let old = self.entries.get(&[&[RECORD], key].concat()).cloned();
-        let new = Entries::new(&self.schema, key, &content, None);
-        for (parts, value) in changes(key, old.as_deref(), Some(&new)) {
-            self.set_row(parts.concat(), value.map(Vec::from));
-        }
-    }
-
     /// Writes one batch. Returns the number of its rows.
     fn index_marked(&mut self) -> usize {
         let marked = std::mem::take(&mut self.marked);
-        if self.state.is_none() {
-            marked.iter().for_each(|key| self.index_in_legacy(key));
-            return 0;
-        }
         let mut writer = Writer::new(self, &self.schema, self.state());
         for key in writer
             .expired_keys(self.now_ms, 200)
@@ -190,7 +165,7 @@ impl Index {
             writer.update(key, self.stored(key)).unwrap();
         }
         let (changes, state) = writer.finish(20).unwrap();
-        self.state = Some(state.encode());
+        self.state = state.encode();
         for prefix in changes.deleted {
             Rc::make_mut(&mut self.entries).retain(|key, _| !key.starts_with(&prefix));
         }
@@ -286,8 +261,8 @@ impl Corpus for Index {
         Ok(self.stored(key).and_then(|stored| stored.content.clone()))
     }
 
-    fn state(&self) -> Option<&[u8]> {
-        self.state.as_deref()
+    fn state(&self) -> &[u8] {
+        &self.state
     }
 
     fn now_ms(&self) -> u64 {

@@ -140,7 +140,7 @@ fn search_parts(parts: &[Index], query: &str, options: &str, vector: &[u8]) -> F
     let counts = Counts::sum(
         parts
             .iter()
-            .map(|part| request.counts(part).unwrap())
+            .map(|part| Some(request.counts(part).unwrap()))
             .collect(),
     );
     request.page(
@@ -164,7 +164,6 @@ fn compare(seed: usize) -> usize {
     );
     let [mut index, mut scan] = [(); 2].map(|()| Index::new(&definition));
     let mut parts = [(); 2].map(|()| Index::new(&definition));
-    let mut legacy = Index::legacy(&definition);
     let mut hits = 0;
     for step in 0..600 {
         let number = random.below(150);
@@ -182,7 +181,7 @@ fn compare(seed: usize) -> usize {
         }
         let deadline_ms = (random.below(6) == 0).then(|| step + random.below(60) as u64);
         let is_deleted = random.below(10) == 0;
-        for one in [&mut index, &mut scan, &mut legacy, &mut parts[number % 2]] {
+        for one in [&mut index, &mut scan, &mut parts[number % 2]] {
             if is_deleted {
                 one.delete(&key)
             } else {
@@ -190,7 +189,7 @@ fn compare(seed: usize) -> usize {
             }
         }
         scan.now_ms = step;
-        for one in [&mut index, &mut legacy].into_iter().chain(&mut parts) {
+        for one in std::iter::once(&mut index).chain(&mut parts) {
             one.now_ms = step;
             if random.below(4) == 0 {
                 one.index_marked();
@@ -233,11 +232,6 @@ fn compare(seed: usize) -> usize {
             (expected.hits.len() as u64..=expected.total).contains(&uncounted.total),
             "{context}"
         );
-        let old = legacy.search(&query, &options, &vector).unwrap();
-        assert_eq!(old.total, expected.total, "{context}");
-        if options.contains("SORTBY") && !options.contains("WITHSCORES") {
-            assert_eq!(old, expected, "{context}");
-        }
         hits += expected.hits.len();
     }
     hits
@@ -245,7 +239,7 @@ fn compare(seed: usize) -> usize {
 
 #[test]
 fn an_index_gives_the_totals_order_and_scores_of_a_scan() {
-    let seeds = std::env::var("FIRN_SEARCH_SEEDS").map_or(6, |count| count.parse().unwrap());
+    let seeds = std::env::var("FIRN_SEARCH_SEEDS").map_or(8, |count| count.parse().unwrap());
     let hits: usize = (0..seeds).map(compare).sum();
     assert!(hits > 5_000, "{hits}");
 }

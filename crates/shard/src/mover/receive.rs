@@ -195,8 +195,6 @@ impl Mover {
             Some(format!(
                 "its disk is more than {MAX_DISK_PERCENT} % full; free some space"
             ))
-        } else if self.indexes.have_legacy_backlog() {
-            Some(STILL_INDEXING.to_owned())
         } else {
             (self.gate.get()?.0)()
         }

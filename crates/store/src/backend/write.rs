@@ -254,14 +254,6 @@ impl Backend {
         Ok(Ticket::Local(ticket))
     }
 
-    /// Blocks until the writes in progress have been submitted. They may have skipped their index marks, because the
-    /// namespace for marks did not exist when they began.
-    pub fn wait_for_unmarked_writes(&self) {
-        if let Self::Local { marking, .. } = self {
-            drop(marking.write());
-        }
-    }
-
     /// Blocks until all writes on this server are synced to its disk.
     pub fn sync(&self) -> Result<()> {
         match self {

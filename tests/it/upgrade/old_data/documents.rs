@@ -71,9 +71,22 @@ pub(super) fn check_indexes(client: &mut Client, prefix: &str) {
     }
 }
 
-/// One rebuild raises the format version, with which all indexes get their new form.
-pub(super) fn rebuild(client: &mut Client) {
-    client.line("logged:", "FT._REBUILD @items");
+/// A cluster at format version 8 refuses searches and new indexes, but takes writes to indexed keys.
+pub(super) fn check_refused_searches(client: &mut Client) {
+    for words in [
+        &["FT.SEARCH", "logged:items", "lakes"][..],
+        &["FT.INFO", "logged:items"],
+        &["FT.CREATE", "new", "SCHEMA", "title", "TEXT"],
+    ] {
+        let reply = client.send("POST", "/v1/command", json!(words).to_string().as_bytes());
+        let text = String::from_utf8_lossy(&reply.body);
+        assert!(text.contains("`firn cluster upgrade`"), "{words:?}: {text}");
+    }
+    assert_eq!(client.line("logged:", "HSET @item:2 title seas price 4"), 2);
+}
+
+/// The indexes are built without any command, and answer meanwhile.
+pub(super) fn wait_until_rebuilt(client: &mut Client) {
     for prefix in ["flushed:", "logged:"] {
         client.line(prefix, "JSON.NUMINCRBY @doc:large $.price 0");
         until("the index is not rebuilt", || {

@@ -256,9 +256,6 @@ impl Stage {
     /// Checks the keys, and also the data that a dump of the default namespace omits.
     fn check(self, client: &mut Client, release: Release) {
         self.check_keys(client, release);
-        if release >= Release::Fifth {
-            documents::check_indexes(client, &format!("{}:", self.name));
-        }
         let other = format!("/v1/ns/other/keys/{}:text", self.name);
         assert_eq!(client.ok("GET", &other, b""), b"other");
         if release != Release::First {
@@ -370,12 +367,17 @@ fn check(release: Release, archive: &Path) {
     let test_dir = unpack(archive);
     let admin = (release != Release::First).then_some(ADMIN);
     for name in ["single", "node"] {
+        let needs_upgrade = release == Release::Fifth && name == "node";
         // The first start replays the old log. The second reads what this build made of it.
         for _ in 0..2 {
             let server = start(None, &test_dir.path(name), &[]);
             let mut client = Client::new(&server, admin);
             FLUSHED.check(&mut client, release);
             LOGGED.check(&mut client, release);
+            if release >= Release::Fifth && !needs_upgrade {
+                documents::check_indexes(&mut client, "flushed:");
+                documents::check_indexes(&mut client, "logged:");
+            }
             assert_eq!(client.ok("GET", "/v1/keys/last", b""), b"logged:");
             if admin.is_some() {
                 check_users(&server);
@@ -384,16 +386,29 @@ fn check(release: Release, archive: &Path) {
             client.ok("POST", "/v1/admin/compact", b"");
         }
         test_dir.run(&["verify", "--data-dir", name]).ok();
-        if release >= Release::Fifth && name == "single" {
-            documents::rebuild(&mut Client::new(
-                &start(None, &test_dir.path(name), &[]),
-                admin,
-            ));
+        if release >= Release::Fifth {
+            let server = start(None, &test_dir.path(name), &[]);
+            let mut client = Client::new(&server, admin);
+            if needs_upgrade {
+                documents::check_refused_searches(&mut client);
+                fs::write(test_dir.path("password"), ADMIN.1).unwrap();
+                let login = ["--user", ADMIN.0, "--password-file", "password"];
+                let upgrade = ["cluster", "upgrade", "--yes", "--server", &server.address];
+                test_dir.run(&[&upgrade[..], &login].concat()).ok();
+                let found = client.line("logged:", "FT.SEARCH @items seas NOCONTENT");
+                assert_eq!(found["total_results"], 1);
+            }
+            documents::wait_until_rebuilt(&mut client);
+            drop(server);
             test_dir.run(&["verify", "--data-dir", name]).ok();
         }
     }
     let server = start(None, &test_dir.path("checkpoint"), &[]);
-    FLUSHED.check(&mut Client::new(&server, None), release);
+    let mut client = Client::new(&server, None);
+    FLUSHED.check(&mut client, release);
+    if release >= Release::Fifth {
+        documents::check_indexes(&mut client, "flushed:");
+    }
     test_dir
         .run(&["import", "dump", "--data-dir", "imported"])
         .ok();

@@ -11,16 +11,12 @@ use firn_io::Env;
 use firn_io::clock::ManualClock;
 use firn_kv::Kv;
 use firn_kv::storage::pointers;
-use firn_replica::index_marks::ENTRIES;
 use firn_replica::transport::BoxFuture;
-use firn_search::legacy::entries::{DEADLINE, RECORD, deadline_of};
 use firn_store::Store;
 use firn_store::error::Result;
 use firn_store::testing::{START_MS, database};
 
 use super::{Reclaimer, RunCommands};
-use crate::search::Upkeep;
-use crate::search::index::Index;
 use crate::state::Redis;
 use crate::testing::run;
 
@@ -45,7 +41,6 @@ struct Fixture {
     db: Db,
     redis: Arc<Redis>,
     reclaimer: Reclaimer,
-    upkeep: Upkeep,
 }
 
 impl Fixture {
@@ -73,7 +68,6 @@ impl Fixture {
         let redis = Redis::new(Kv::new(Store::standalone(db.clone(), parts)));
         Self {
             reclaimer: Reclaimer::new(Arc::clone(&redis)),
-            upkeep: Upkeep::default(),
             env,
             clock,
             db,
@@ -104,10 +98,6 @@ impl Fixture {
         let mut batch = WriteBatch::new();
         fill(&mut batch, &self.db.default_namespace());
         self.db.write(batch, &WriteOptions::buffered()).unwrap();
-    }
-
-    fn build_indexes(&mut self) {
-        while self.upkeep.step(&self.redis).unwrap() {}
     }
 
     async fn round(&mut self, follows: bool) {
@@ -149,28 +139,17 @@ impl Fixture {
         rows
     }
 
-    /// The number of subkeys and of index entries.
-    fn counts(&self) -> (usize, usize) {
-        (self.rows(SUBKEYS).len(), self.rows(ENTRIES).len())
+    fn subkey_count(&self) -> usize {
+        self.rows(SUBKEYS).len()
     }
 
     /// Leaves the data as release 0.1.2 would have written it.
     fn strip_hints(&self) {
-        const DEADLINE_TERM: std::ops::Range<usize> = 21..32;
         let namespace = |name| self.db.namespace(name).unwrap();
         self.write(|batch, _| {
             for (row, _) in self.rows(SUBKEYS) {
                 if pointers::id_of(&row).is_some() {
                     batch.delete(&namespace(SUBKEYS), &row).unwrap();
-                }
-            }
-            for (row, mut value) in self.rows(ENTRIES) {
-                let kind = row.get(Index::PREFIX_BYTES);
-                if kind == Some(&DEADLINE) {
-                    batch.delete(&namespace(ENTRIES), &row).unwrap();
-                } else if kind == Some(&RECORD) && deadline_of(&value).is_some() {
-                    value.drain(DEADLINE_TERM);
-                    batch.put(&namespace(ENTRIES), &row, &value).unwrap();
                 }
             }
         });

@@ -7,7 +7,7 @@ use firn_engine::Durability;
 use firn_io::rng::Rng;
 use firn_kv::storage::ttl_index;
 use firn_kv::storage::view::{View, is_written};
-use firn_replica::index_marks::{ENTRIES, MARK};
+use firn_replica::shard::Span;
 use firn_store::backend::batch::Batch;
 
 use super::{Fixture, SUBKEYS};
@@ -74,17 +74,14 @@ async fn contents(store: &Fixture) -> Vec<String> {
             );
         }
     }
-    for query in ["h @g:{t0}", "h @g:{t1}", "j @g:{t0}", "j @g:{t1}"] {
-        replies.push(store.run(&format!("FT.SEARCH {query} NOCONTENT")).await);
-    }
     replies
 }
 
 /// A batch for each row of a snapshot, so that no conflict hides a wrong verdict.
 fn judge_all(store: &Fixture, view: &View) -> Vec<Batch> {
     let mut batches = Vec::new();
-    for (id, table) in Tables::list(&store.redis, &store.db).unwrap().by_id {
-        let mut visit = Visit::new(Source::Audit, id, vec![table.all_rows()]);
+    for id in Tables::list(&store.db).by_id.into_keys() {
+        let mut visit = Visit::new(Source::Audit, id, vec![Span::ALL]);
         let mut has_more = true;
         while has_more {
             visit.limit = 1;
@@ -101,14 +98,8 @@ fn judge_all(store: &Fixture, view: &View) -> Vec<Batch> {
 async fn check_seed(seed: u64) {
     let mut rng = Rng::new(seed);
     let mut store = Fixture::new();
-    let mut model = Fixture::new();
-    for fixture in [&mut store, &mut model] {
-        for line in ["h SCHEMA g TAG", "j ON JSON SCHEMA $.g AS g TAG"] {
-            fixture.redis.create_legacy_index("default", line);
-        }
-        fixture.build_indexes();
-    }
-    // A document in pieces raises the format version, after which writes leave marks in place of entries.
+    let model = Fixture::new();
+    // Every other seed has documents in pieces.
     let json_bytes = if seed % 2 == 1 { 33_000 } else { 1 };
     let mut views = Vec::new();
     let mut batches = Vec::new();
@@ -175,10 +166,6 @@ async fn check_seed(seed: u64) {
     store.pass(3);
     store.settle().await;
     assert_eq!(store.rows(SUBKEYS), [], "seed {seed}");
-    // The positions of the two builds.
-    let mut rows = store.rows(ENTRIES);
-    rows.retain(|(key, _)| json_bytes == 1 || key[0] != MARK);
-    assert_eq!(rows.len(), 2, "seed {seed}");
     assert!(!model.rows(SUBKEYS).is_empty());
 }
 

@@ -2,7 +2,6 @@
 
 use firn_engine::Durability;
 use firn_kv::storage::view::{View, is_written};
-use firn_replica::index_marks::ENTRIES;
 use firn_replica::shard::Span;
 use firn_store::backend::history::may_have_written;
 use firn_store::testing::START_MS;
@@ -14,11 +13,9 @@ use crate::testing::{ADMIN, call, request_of};
 
 const HASHES: usize = 300;
 
-/// An indexed store with external hashes, whose keys are numbers.
+/// A store with external hashes, whose keys are numbers.
 async fn store_of(hashes: usize) -> Fixture {
-    let mut store = Fixture::new();
-    store.redis.create_legacy_index("default", "i SCHEMA g TAG");
-    store.build_indexes();
+    let store = Fixture::new();
     for key in 0..hashes {
         store
             .run(&format!("HSET {key} g t large {}", "x".repeat(4_100)))
@@ -27,9 +24,9 @@ async fn store_of(hashes: usize) -> Fixture {
     store
 }
 
-/// The subkeys and entries of such a store.
-fn counts_of(hashes: usize) -> (usize, usize) {
-    (3 * hashes, 2 * hashes + 1)
+/// The number of subkeys of such a store.
+fn subkeys_of(hashes: usize) -> usize {
+    3 * hashes
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,13 +42,14 @@ async fn work_follows_the_garbage_also_after_a_failover() {
     store.fail_over();
     store.pass(102);
     assert!(store.drain().await < 20);
-    assert_eq!(store.rows(ENTRIES).len(), counts_of(HASHES - 1).1);
+    // The renamed hash also has a pointer.
+    assert_eq!(store.subkey_count(), subkeys_of(HASHES - 1) + 1);
 
     store.db.put(b"renamed", b"").unwrap();
     store.db.delete(b"99").unwrap();
     store.fail_over();
     assert!(store.settle().await < HASHES as u64);
-    assert_eq!(store.counts(), counts_of(HASHES - 3));
+    assert_eq!(store.subkey_count(), subkeys_of(HASHES - 3));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,25 +68,25 @@ async fn an_audit_goes_on_after_failovers_and_queues_the_keys_of_an_earlier_rele
     store.fail_over();
     store.pass(100);
     store.drain().await;
-    assert_eq!(store.counts(), counts_of(58));
+    assert_eq!(store.subkey_count(), subkeys_of(58));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_keep_one_row_in_each_queue() {
     let store = store_of(1).await;
-    for (command, counts) in [
-        ("EXPIRE 0 10", (4, 4)),
-        ("EXPIRE 0 20", (4, 4)),
-        ("RENAME 0 1", (5, 4)),
-        ("RENAME 1 2", (5, 4)),
-        ("PERSIST 2", (4, 3)),
-        ("EXPIRE 2 5", (5, 4)),
-        ("COPY 2 3", (9, 7)),
-        ("HDEL 3 g large", (5, 4)),
-        ("DEL 2", (0, 1)),
+    for (command, count) in [
+        ("EXPIRE 0 10", 4),
+        ("EXPIRE 0 20", 4),
+        ("RENAME 0 1", 5),
+        ("RENAME 1 2", 5),
+        ("PERSIST 2", 4),
+        ("EXPIRE 2 5", 5),
+        ("COPY 2 3", 9),
+        ("HDEL 3 g large", 5),
+        ("DEL 2", 0),
     ] {
         store.run(command).await;
-        assert_eq!(store.counts(), counts, "{command}");
+        assert_eq!(store.subkey_count(), count, "{command}");
     }
 }
 
@@ -129,7 +127,7 @@ async fn a_key_is_deleted_only_if_it_could_return_with_the_clock() {
     store.pass(20);
     let before = store.db.snapshot().seqno();
     store.settle().await;
-    assert_eq!(store.counts(), counts_of(0));
+    assert_eq!(store.subkey_count(), subkeys_of(0));
     let versions = before..store.db.snapshot().seqno();
     assert!(
         !may_have_written(&store.db, "default", b"1", versions),
@@ -140,7 +138,7 @@ async fn a_key_is_deleted_only_if_it_could_return_with_the_clock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_namespace_leaves_nothing_and_its_index_serves_the_next() {
+async fn a_dropped_namespace_leaves_nothing() {
     let mut store = Fixture::new();
     let redis = store.redis.clone();
     let run_in_other = async |words: &[&str]| {
@@ -149,21 +147,13 @@ async fn a_dropped_namespace_leaves_nothing_and_its_index_serves_the_next() {
         call(&redis, ADMIN, request.into()).await.unwrap();
     };
     store.db.create_namespace("other").unwrap();
-    redis.create_legacy_index("other", "i SCHEMA g TAG");
     let hset = ["HSET", "k", "g", "t", "large", &"x".repeat(5_000)];
     run_in_other(&hset).await;
-    store.build_indexes();
     store.settle().await;
-    let indexed = store.rows(ENTRIES);
     let namespaces = store.db.namespaces().len();
     store.db.drop_namespace("other").unwrap();
     store.settle().await;
     assert_eq!(store.db.namespaces().len(), namespaces - 2);
-    assert_eq!(store.rows(ENTRIES), []);
-    store.db.create_namespace("other").unwrap();
-    run_in_other(&hset).await;
-    store.build_indexes();
-    assert_eq!(store.rows(ENTRIES), indexed);
 }
 
 #[tokio::test(flavor = "multi_thread")]

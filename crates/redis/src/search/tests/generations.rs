@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_engine::{Durability, ScanOptions, WriteBatch, WriteOptions};
+use firn_engine::{Durability, WriteBatch, WriteOptions};
 use firn_kv::Kv;
-use firn_replica::index_marks::{ENTRIES, MARK};
+use firn_store::access::Caller;
 use firn_store::backend::batch::Batch;
+use firn_store::txn::job::{Job, JobOptions, JobStep, Txn};
 
 use super::{entry_count, settle, write_plainly};
-use crate::search::index::INDEX;
+use crate::execute::job::CommandJob;
 use crate::search::{Upkeep, verify};
 use crate::state::Redis;
 use crate::testing::{ADMIN, call, redis, request_of, run};
@@ -136,11 +137,8 @@ async fn the_upkeep_rests_and_what_is_gone_leaves_no_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn searches_use_the_old_form_until_the_next_is_built() {
-    let redis = redis();
-    redis.create_legacy_index("default", DEFINITION);
-    fill(&redis, 60).await;
-    assert_eq!(run(&redis, "FT.SEARCH i word7").await, ":0");
+async fn searches_use_the_old_generation_until_the_next_is_built() {
+    let redis = filled(60).await;
     for change in [
         "FT._REBUILD i",
         "FT.ALTER i SCHEMA ADD extra TAG",
@@ -169,21 +167,11 @@ async fn searches_use_the_old_form_until_the_next_is_built() {
         settle(&redis);
         assert_eq!(run(&redis, "FT.SEARCH i word7 NOCONTENT").await, ":1 d007");
     }
-    let db = redis.store.engine();
-    let legacy = ScanOptions::range([MARK], [INDEX + 1]);
-    assert!(
-        !db.scan(&db.namespace(ENTRIES).unwrap(), legacy)
-            .unwrap()
-            .next()
-            .unwrap()
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_that_went_past_the_server_is_reported_and_healed_by_a_rebuild() {
-    let redis = redis();
-    redis.create_legacy_index("default", DEFINITION);
-    fill(&redis, 3).await;
+    let redis = filled(3).await;
     let db = redis.store.engine().clone();
     for key in ["d7", "d8"] {
         assert_eq!(verify(&redis).unwrap(), []);
@@ -445,4 +433,65 @@ async fn an_index_reads_only_its_own_paths_of_a_large_document() {
     assert_eq!(reply, ":1 d n 2 g a");
     assert!(rows < 30, "{rows}");
     assert_eq!(verify(&redis).unwrap(), []);
+}
+
+/// Runs a command, and then lets another thread work before its attempt goes on with a second command.
+struct Interrupted {
+    jobs: Vec<CommandJob>,
+    meanwhile: Option<Box<dyn FnOnce() + Send>>,
+}
+
+impl Job for Interrupted {
+    fn step(&mut self, txn: &mut Txn, _: bool) -> JobStep {
+        for job in &mut self.jobs {
+            assert!(matches!(job.step(txn, true), JobStep::Done));
+            if let Some(meanwhile) = self.meanwhile.take() {
+                meanwhile();
+            }
+        }
+        JobStep::Done
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_was_prepared_before_the_first_index_does_not_escape_it() {
+    for keys in [&["a"][..], &["a", "b"]] {
+        let redis = redis();
+        let job_for = |key| {
+            CommandJob::new(
+                &redis,
+                &Caller::UNRESTRICTED,
+                &Arc::new(request_of(&[&["HSET", key, "g", "x"]])),
+            )
+        };
+        let other = Arc::clone(&redis);
+        let runtime = tokio::runtime::Handle::current();
+        let create = move || {
+            let created = runtime.block_on(run(&other, "FT.CREATE i SCHEMA g TAG"));
+            assert_eq!(created, "+OK");
+            settle(&other);
+        };
+        let job = Interrupted {
+            jobs: keys.iter().copied().map(job_for).collect(),
+            meanwhile: Some(Box::new(create)),
+        };
+        let options = JobOptions {
+            durability: Durability::Sync,
+            is_fresh: true,
+            is_slow: true,
+            waits_since_ms: None,
+            is_forwarded: false,
+        };
+        let mut running = redis
+            .store
+            .executor()
+            .start(Box::new(job), Vec::new(), options);
+        running.finished().await.unwrap();
+        run(&redis, "SET acknowledged 1").await;
+        for _ in 0..2 {
+            let found = run(&redis, "FT.SEARCH i @g:{x} NOCONTENT").await;
+            assert_eq!(found, format!(":{} {}", keys.len(), keys.join(" ")));
+            settle(&redis);
+        }
+    }
 }

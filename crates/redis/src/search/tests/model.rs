@@ -78,7 +78,7 @@ fn any_key(rng: &mut Rng) -> String {
     )
 }
 
-fn any_write(rng: &mut Rng, may_be_large: bool) -> String {
+fn any_write(rng: &mut Rng) -> String {
     let [key, other] = [(); 2].map(|()| any_key(rng));
     let tag = rng.below(3);
     let n = if rng.below(12) == 0 {
@@ -92,11 +92,10 @@ fn any_write(rng: &mut Rng, may_be_large: bool) -> String {
         0..=5 => format!("HSET {key} g t{tag} n {n} t {text}"),
         6 => format!("HSET {key} other {}", "x".repeat(5_000)),
         7 => format!("HINCRBY {key} n 1"),
-        // A document in pieces would end the legacy indexes.
-        8 if may_be_large => {
+        8 => {
             format!(r#"JSON.SET {key} $ {{"g":"t{tag}","other":"{tag:040000}","n":{n}}}"#)
         }
-        8..=11 => format!(r#"JSON.SET {key} $ {{"g":"t{tag}","n":{n},"t":"{text}"}}"#),
+        9..=11 => format!(r#"JSON.SET {key} $ {{"g":"t{tag}","n":{n},"t":"{text}"}}"#),
         12 => format!("JSON.SET {key} $.n {n}"),
         13 => format!("HDEL {key} {field}"),
         14 | 15 => format!("DEL {key}"),
@@ -177,9 +176,9 @@ async fn compare_scores(redis: &Arc<Redis>, when: &str) {
     sync(redis);
 }
 
-/// Begins with legacy indexes, which the first rebuild replaces.
+/// Begins with indexes that were defined in an older format version.
 async fn compare(seed: u64) {
-    const LEGACY_STEPS: u64 = 60;
+    const FIRST_REBUILD: u64 = 60;
     let (_, parts) = firn_store::testing::database().unwrap();
     let mut disk = MemFs::new();
     let mut redis = open(&disk, &parts);
@@ -194,15 +193,15 @@ async fn compare(seed: u64) {
         let when = format!("seed {seed}, step {step}");
         let name = INDEXES[rng.index(2)].0;
         match rng.below(100) {
-            _ if step == 3 * LEGACY_STEPS => {
+            _ if step == 3 * FIRST_REBUILD => {
                 settle(&redis);
                 sync(&redis);
             }
-            _ if step % 150 == LEGACY_STEPS => {
+            _ if step % 150 == FIRST_REBUILD => {
                 assert_eq!(run(&redis, &format!("FT._REBUILD {name}")).await, "+OK");
                 sync(&redis);
             }
-            0 if step > LEGACY_STEPS => assert_eq!(
+            0 if step > FIRST_REBUILD => assert_eq!(
                 run(&redis, &format!("FT.ALTER {name} SCHEMA ADD f{step} TAG")).await,
                 "+OK"
             ),
@@ -218,9 +217,9 @@ async fn compare(seed: u64) {
             2 if rng.below(4) == 0 => write_plainly(&redis, "d", true),
             3..=7 => write_plainly(&redis, &any_key(&mut rng), rng.below(2) == 0),
             8..=10 => assert_eq!(verify(&redis).unwrap(), [], "{when}"),
-            11..=14 if step > 3 * LEGACY_STEPS => compare_scores(&redis, &when).await,
+            11..=14 if step > 3 * FIRST_REBUILD => compare_scores(&redis, &when).await,
             15..=42 => _ = upkeep.step(&redis).unwrap(),
-            _ => _ = run(&redis, &any_write(&mut rng, step > LEGACY_STEPS)).await,
+            _ => _ = run(&redis, &any_write(&mut rng)).await,
         }
         redis.store.clock().sleep(Duration::from_millis(10));
         if rng.below(3) == 0 {

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use firn_engine::key::NamespaceId;
 use firn_engine::{Namespace, ScanOptions};
-use firn_replica::index_marks::{COVERAGE, Coverage, MARK, QUEUE};
+use firn_replica::index_marks::{COVERAGE, Coverage, LEGACY_ROWS, MARK, QUEUE};
 use firn_replica::wire::Wire;
 use firn_store::backend::batch::Batch;
 use firn_store::error::Result;
 
-use crate::search::generation::{Generation, Generations, ROWS};
-use crate::search::index::{INDEX, Index, span_of};
+use crate::search::generation::{Generation, Generations, PREFIX_BYTES, ROWS};
+use crate::search::index::{Index, span_of};
 use crate::search::upkeep::round::Round;
 
 /// The size limit of the queue of marks. Only blind writes can exceed it, because they get no backpressure. No search
@@ -83,15 +83,15 @@ impl Round<'_> {
         all.into_iter().collect()
     }
 
-    /// Deletes the rows of all generations and legacy indexes whose prefixes are not `kept`.
+    /// Deletes the rows of all legacy indexes, and of the generations whose prefixes are not `kept`.
     fn delete_others(&self, batch: &mut Batch, kept: &BTreeSet<Vec<u8>>) -> Result<()> {
-        for kind in [INDEX, ROWS] {
+        for kind in [LEGACY_ROWS, ROWS] {
             let mut scan = self.view.snapshot.scan(
                 &self.entries.namespace,
                 ScanOptions::prefix(&[kind]).keys_only(),
             )?;
             while scan.next()? {
-                let rows = span_of(scan.key().get(..Index::PREFIX_BYTES).unwrap_or(scan.key()));
+                let rows = span_of(scan.key().get(..PREFIX_BYTES).unwrap_or(scan.key()));
                 if !kept.contains(&rows.start) {
                     self.delete_prefix(batch, &rows.start)?;
                 }
@@ -106,11 +106,10 @@ impl Round<'_> {
     pub(super) fn follow_definitions(&self) -> Result<bool> {
         let mut next = Generations::new();
         let mut kept = BTreeSet::new();
-        let mut coverage = Coverage {
+        let coverage = Coverage {
             ends_legacy: true,
             prefixes: self.covered_prefixes(),
         };
-        let mut has_unused_legacy = false;
         for (index, namespace) in self
             .inputs
             .definitions
@@ -119,29 +118,15 @@ impl Round<'_> {
             .zip(&self.inputs.namespaces)
         {
             let own = self.generations_for(index, namespace.as_ref().map(Namespace::id));
-            if !self.coverage.ends_legacy
-                && self
-                    .view
-                    .snapshot
-                    .get(&self.entries.namespace, &index.build_key())?
-                    .is_some()
-            {
-                if index.amendments.is_altered || own.iter().any(|it| it.is_built) {
-                    has_unused_legacy = true;
-                } else {
-                    coverage.ends_legacy = false;
-                    kept.insert(index.key([&[], &[]]));
-                }
-            }
             kept.extend(own.iter().map(Generation::prefix));
             next.insert(index.id, own);
         }
-        if next == self.generations && coverage == self.coverage && !has_unused_legacy {
+        if next == self.generations && coverage == self.coverage {
             return Ok(false);
         }
         let mut batch = Batch::default();
         batch.put(&self.entries, COVERAGE, &coverage.to_bytes(), None)?;
-        if coverage.ends_legacy && !self.coverage.ends_legacy {
+        if !self.coverage.ends_legacy {
             self.delete_prefix(&mut batch, &[MARK])?;
         }
         self.delete_others(&mut batch, &kept)?;

@@ -16,24 +16,23 @@ mod round;
 use std::sync::Arc;
 
 use firn_api::code::Code;
-use firn_engine::{ScanOptions, SeqNo, formats};
-use firn_kv::storage::view::View;
-use firn_replica::index_marks::{ENTRIES, MARK, QUEUE};
+use firn_engine::{Durability, ScanOptions, SeqNo, formats};
+use firn_kv::storage::view::{View, is_written};
+use firn_replica::index_marks::{ENTRIES, LEGACY_ROWS, MARK, QUEUE};
 use firn_replica::shard::SpanMap;
-use firn_store::backend::find_namespace;
+use firn_store::backend::ScopedNamespace;
+use firn_store::backend::batch::Batch;
 use firn_store::error::Result;
 
 use crate::search::generation::has_keys;
 use crate::search::index::span_of;
-use crate::search::legacy;
 use crate::search::pace::RoundEnd;
 use crate::search::upkeep::lag::Lag;
 use crate::search::upkeep::round::{Inputs, Round};
 use crate::state::Redis;
 
-/// A shard with this many legacy marks accepts no more keys from other shards, because each search reads every marked
-/// key.
-const MAX_LEGACY_MARKS: usize = 20_000;
+/// Below format version 9, the legacy indexes are deleted once they have this many marks.
+const MAX_LEGACY_MARKS: usize = if cfg!(test) { 8 } else { 20_000 };
 /// After this many consecutive rounds with a backlog, the indexer checks whether the queue of marks exceeds its size
 /// limit.
 const MAX_ROUNDS_BEHIND: usize = if cfg!(test) { 4 } else { 1_024 };
@@ -51,7 +50,6 @@ struct Idle {
 /// The in-memory state of the background indexer. Losing it is harmless.
 #[derive(Debug, Default)]
 pub struct Upkeep {
-    legacy: legacy::upkeep::Upkeep,
     idle: Option<Idle>,
     rounds_behind: usize,
     lag: Lag,
@@ -86,7 +84,7 @@ impl Upkeep {
             return Ok(false);
         };
         if view.db.format_level() < formats::GENERATIONS {
-            return self.legacy.step(redis, view);
+            return step_without_generations(redis, &view, &entries);
         }
         let (instant, _pinned) = view.db.freeze_and_pin_time();
         let now_ms = instant.time_ms();
@@ -120,8 +118,6 @@ impl Upkeep {
                 return Ok(true);
             }
         }
-        let has_legacy_marks =
-            !round.coverage.ends_legacy && self.legacy.step(redis, view.clone())?;
         let report = round.index(now_ms)?;
         let limit = self.lag.record(&report.work, version, now_ms);
         self.rounds_behind = limit.map_or(0, |_| self.rounds_behind + 1);
@@ -140,22 +136,26 @@ impl Upkeep {
                 until_ms,
             });
         }
-        Ok(report.has_more || has_legacy_marks)
+        Ok(report.has_more)
     }
 }
 
-/// Whether so many keys from range moves are waiting for a legacy index that searches become slow. Blocks.
-pub fn has_legacy_backlog(redis: &Redis) -> Result<bool> {
-    let Some(view) = View::of(&redis.store) else {
-        return Ok(false);
-    };
-    let Some(entries) = find_namespace(&view.db, ENTRIES)? else {
-        return Ok(false);
-    };
-    has_keys(
-        &view.snapshot,
-        &entries,
-        &SpanMap::of(span_of(&[MARK]), ()),
-        MAX_LEGACY_MARKS,
-    )
+/// The step of a store whose format version has no generations. Returns whether more work is waiting. Blocks.
+fn step_without_generations(redis: &Redis, view: &View, entries: &ScopedNamespace) -> Result<bool> {
+    let store = &redis.store;
+    let definitions = redis.definitions_in(&view.db, &view.snapshot)?;
+    if !store.is_node() && !definitions.all.is_empty() {
+        store.require_format_version(formats::GENERATIONS)?;
+        return Ok(true);
+    }
+    // Each write of a typed value adds a legacy mark, and nothing else removes it. One range takes the marks, the rows
+    // and the positions of the builds, so a node of 0.1.5 then reads the documents instead of trusting the rows.
+    let marks = SpanMap::of(span_of(&[MARK]), ());
+    if has_keys(&view.snapshot, &entries.namespace, &marks, MAX_LEGACY_MARKS)? {
+        let mut batch = Batch::default();
+        batch.delete_range(entries, &[MARK], span_of(&[LEGACY_ROWS]).end.as_deref())?;
+        let ticket = store.submit(&mut batch, Durability::Buffered);
+        is_written(ticket.and_then(|ticket| ticket.wait()))?;
+    }
+    Ok(false)
 }

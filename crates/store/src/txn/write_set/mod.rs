@@ -196,11 +196,6 @@ pub struct WriteSet {
     pub(super) lasting_reads: usize,
     /// The earliest expiry among the keys that were read, in Unix milliseconds.
     pub(super) first_expiry_ms: Option<u64>,
-    /// Whether a step has skipped updating search indexes, because the namespace of index definitions did not exist.
-    pub assumes_no_indexes: bool,
-    /// Whether the batch is conditional on the version of the index definitions. If so, every step must write its index
-    /// entries, in the legacy format.
-    pub has_index_entries: bool,
 }
 
 #[inline]
@@ -229,8 +224,6 @@ impl WriteSet {
         self.last_metadata = None;
         self.lasting_reads = 0;
         self.first_expiry_ms = None;
-        self.assumes_no_indexes = false;
-        self.has_index_entries = false;
         self.overwritten_bytes = 0;
     }
 
