@@ -3,8 +3,6 @@
  *
  * Keys expire by the store's time, which a heartbeat reports once all earlier writes were delivered. So a copy that is
  * cut off keeps its keys, which may have been renewed, and says that it is out of date.
- *
- * An older server reports no time, and sends no heartbeats between changes. There, a busy range is read again.
  */
 
 import type { Bounds } from './bounds.js';
@@ -17,9 +15,6 @@ import { Entry, type KeyLike, toBinary } from './values.js';
 import { eventOf, type Line, Watch, type WatchEvent } from './watch.js';
 
 const CURRENT_MS = 3000;
-const READ_AGAIN_MS = 2000;
-/** Reading again takes at most this share of the time. */
-const READ_SHARE = 0.1;
 const SWEEP_INTERVAL_MS = 500;
 /** Our clock may run this much faster than the store's. */
 const CLOCK_RATIO = 17 / 16;
@@ -55,7 +50,6 @@ export class Mirror {
   private watch: Watch | undefined;
   private lag: Lag | undefined;
   private confirmed = { at: new Stopwatch(), forMs: 0 };
-  private readAgainAfterMs = READ_AGAIN_MS;
   private sweptAtMs = 0;
   private revision = 0;
   private seen = { revision: 0, isCurrent: false };
@@ -133,7 +127,6 @@ export class Mirror {
     this.watch = Watch.withTime(this.transport, this.path, { ...this.bounds, token: watchToken });
     this.failure = undefined;
     this.confirmed = { at: started, forMs: CURRENT_MS };
-    this.readAgainAfterMs = Math.max(READ_AGAIN_MS, started.elapsedMs() / READ_SHARE);
   }
 
   private async follow(): Promise<void> {
@@ -162,11 +155,6 @@ export class Mirror {
   private async takeLine(watch: Watch): Promise<void> {
     const line = await watch.advance({ hasBegun: true });
     const event = eventOf(line);
-    if (event && !watch.hasTime && this.confirmed.at.elapsedMs() > this.readAgainAfterMs) {
-      watch.close();
-      this.watch = undefined;
-      return;
-    }
     if (event) this.batch.push({ event, entry: await this.entryAfter(event, line) });
     watch.movePast(line);
     if (event?.more) return;
@@ -174,9 +162,6 @@ export class Mirror {
     if (line.time_ms !== undefined) {
       if (!this.lag || this.lag.connection !== watch.exchange) this.lag = new Lag(watch.exchange);
       this.confirm(line.time_ms, this.lag.measure(line.time_ms));
-    } else if (line.progress !== undefined && !watch.hasTime && watch.unreachableShards.length === 0) {
-      // An older server reports progress only when it has no change left to send.
-      this.confirm(Date.now(), 0);
     }
   }
 

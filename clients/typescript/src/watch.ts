@@ -69,8 +69,6 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
   unreachableShards: number[] = [];
   /** @internal */
   exchange: Exchange | undefined;
-  /** @internal Whether this connection's heartbeats report the store's time. */
-  hasTime = false;
   private readonly transport: Transport;
   private readonly target: string;
   private address: number;
@@ -200,7 +198,6 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     this.ignoreAbort = signal && onAbort(signal, () => this.disconnect());
     await exchange.open();
     session.route.hasHadReply = true;
-    this.hasTime = exchange.header('preference-applied')?.includes('time') ?? false;
     // The first line only reports the start.
     this.movePast(await this.readLine(exchange));
     return exchange;

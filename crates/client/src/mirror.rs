@@ -5,8 +5,7 @@
 //! 1. **Readers see all of a batch or none of it.** When the range is read again, all entries are replaced at once.
 //! 2. **Keys expire by the store's time, as the watch reports it,** and not by the local clock. So a copy that is
 //!    disconnected or lags drops no key whose TTL may have been extended.
-//! 3. **Receiving a change does not prove that the copy is current.** Only a reported time does. An older server sends
-//!    no heartbeats between changes, so with such a server a busy range is read again periodically.
+//! 3. **Receiving a change does not prove that the copy is current.** Only a reported time does.
 
 mod copy;
 
@@ -31,11 +30,6 @@ use crate::watch::{Change, STRING_TYPE, Step, TypedEvent, Watch};
 
 /// The copy counts as current while it is known to have all writes that are older than this.
 const MAX_AGE: Duration = Duration::from_secs(3);
-/// An older server sends no heartbeats while changes keep coming. After this long without one, the range is read again.
-const READ_AGAIN_AFTER: Duration = Duration::from_secs(2);
-/// The interval between re-reads is at least this many times the duration of a read, so they take at most 10 % of the
-/// time.
-const READ_TIME_DIVISOR: u32 = 10;
 /// Longer than a usual backoff, because the store hashes a wrong password for each attempt.
 const ACCESS_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Allowance for clock drift: the store's clock may run slower than this machine's by `1 / DRIFT_DIVISOR`.
@@ -141,7 +135,6 @@ impl Client {
             options,
             state: sender,
             first_failed_at: None,
-            read_again_after: READ_AGAIN_AFTER,
         };
         let watch = self.span("mirror").run(|| follower.read()).await?;
         let revision = state.borrow().revision;
@@ -217,7 +210,6 @@ struct Follower {
     options: ScanOptions,
     state: watch::Sender<State>,
     first_failed_at: Option<Instant>,
-    read_again_after: Duration,
 }
 
 impl Follower {
@@ -266,7 +258,6 @@ impl Follower {
             };
             copy.apply(Update::Key(found.key, Some(entry)));
         }
-        self.read_again_after = READ_AGAIN_AFTER.max(confirmation.age() * READ_TIME_DIVISOR);
         let has_changed = self.state.borrow().copy != copy;
         self.state.send_modify(|state| {
             std::mem::swap(&mut state.copy, &mut copy);
@@ -285,12 +276,6 @@ impl Follower {
                     .send_modify(|state| state.confirmation.time_ms = None);
                 continue;
             };
-            let age = self.state.borrow().confirmation.age();
-            if event.is_some() && !watch.gets_time() && age > self.read_again_after {
-                watch = self.read().await?;
-                batch.clear();
-                continue;
-            }
             if let Some(typed) = event {
                 let ends_batch = !typed.event.more;
                 batch.push(self.update_of(typed).await?);

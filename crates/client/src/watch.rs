@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{NDJSON, PREFER, PREFER_TIME, PREFERENCE_APPLIED, WatchLine, bytes_member};
+use firn_api::http::{NDJSON, PREFER, PREFER_TIME, WatchLine, bytes_member};
 use http::Method;
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -22,7 +22,6 @@ use crate::client::{Client, Query};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::{IntoKey, LOCK_QUEUE_SUFFIX, earlier_end};
 use crate::lines::Lines;
-use crate::stopwatch::Stopwatch;
 use crate::trace::log_retry;
 use crate::transport::{ApiRequest, AttemptError};
 use crate::tuple::{FromElements, unpack};
@@ -204,8 +203,6 @@ pub struct Watch {
     too_old_refusals: usize,
     first_failed_at: Option<Instant>,
     wants_time: bool,
-    /// Whether the server of `lines` reports its time.
-    gets_time: bool,
     /// The time of the last line, in Unix milliseconds.
     time_ms: Option<u64>,
     /// Total backoff since the last successful line. Approximates how long the server has been unreachable.
@@ -242,7 +239,6 @@ impl Watch {
             has_first_line: false,
             first_failed_at: None,
             wants_time: false,
-            gets_time: false,
             time_ms: None,
             unreachable_for: Duration::ZERO,
         }
@@ -323,17 +319,11 @@ impl Watch {
         }
     }
 
-    /// Configures the watch for a mirror: it retries for ever, and asks for the store's time. If the server does not
-    /// report its time, this machine's clock is used instead.
+    /// Configures the watch for a mirror: it retries for ever, and asks for the store's time.
     pub(crate) fn with_time(mut self) -> Self {
         self.wants_time = true;
         self.options.patience = Duration::MAX;
         self
-    }
-
-    /// Whether the server of the last line reports its time.
-    pub(crate) fn gets_time(&self) -> bool {
-        self.gets_time
     }
 
     /// Reads one line, or deals with one failure.
@@ -446,13 +436,6 @@ impl Watch {
             });
         }
         self.time_ms = sharded.time_ms;
-        // An older server reports no time. But it reports progress only when it has no change left to send, so a
-        // progress line means that the watch is current.
-        let seems_current =
-            self.has_first_line && line.progress.is_some() && sharded.unreachable_shards.is_empty();
-        if self.wants_time && !self.gets_time && seems_current {
-            self.time_ms = Some(Stopwatch::start().unix_ms());
-        }
         // Reset the failure count only from the second line on. The first line just reports the start position, and the
         // node may still fail to deliver anything.
         if self.has_first_line {
@@ -578,7 +561,6 @@ impl Watch {
         self.address = address;
         match opened {
             Ok(response) => {
-                self.gets_time = response.headers().contains_key(PREFERENCE_APPLIED);
                 self.lines = Some(Lines::new(response.into_body()));
                 self.has_first_line = false;
                 Ok(())

@@ -477,21 +477,6 @@ test('a mirror that is cut off says so, and starts over', async (context) => {
   await waitForWatch(mirror);
 });
 
-test('a busy mirror of an older server is confirmed by reading', { timeout: 60_000 }, async (context) => {
-  const old = 'old,'.repeat(100);
-  await script(old);
-  const mirror = await proxied.mirror();
-  context.after(() => mirror.close());
-  await script(old);
-  do {
-    await db.put('d', 'busy');
-    await sleep(50, undefined, { signal: context.signal });
-  } while (!(await script(old)).some((line) => line.includes('/range?')));
-  await reach(mirror, 'abcd');
-  await script();
-  await waitForWatch(mirror);
-});
-
 test('a mirror fails without access, and goes on when that returns', async () => {
   await script(`pass${',refuse permission_denied'.repeat(1000)}`);
   using mirror = await proxied.mirror();

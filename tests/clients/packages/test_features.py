@@ -524,16 +524,6 @@ class Mirrors(Case):
             self.assertIn("/range?", script()[1])
             self.wait_for_watch(mirror)
 
-    def test_a_busy_mirror_of_an_older_server_is_confirmed_by_reading(self):
-        old = "old," * 100
-        script(old)
-        with self.proxied.mirror() as mirror:
-            script(old)
-            until(lambda: self.db.put("d", "busy") and any("/range?" in line for line in script(old)))
-            self.reach(mirror, "abcd")
-            script()
-            self.wait_for_watch(mirror)
-
     def test_a_mirror_fails_without_access_and_goes_on_when_that_returns(self):
         self.enterContext(patch("firn_client._mirror._ACCESS_POLL_SECONDS", 0.2))
         for code in ["permission_denied", "unauthenticated"]:

@@ -4,7 +4,6 @@
 //! |---|---|
 //! | `pass` | Forwards the request and its response, as for all requests after the script. |
 //! | `delay MS` | The same, after so many milliseconds. |
-//! | `old` | The same, without the header `Prefer`, which an older server ignores. |
 //! | `close` | Closes the connection, and forwards nothing. |
 //! | `refuse CODE` | Responds with that error, and forwards nothing. |
 //! | `lose` | Forwards the request, and closes the connection in place of the response. |
@@ -71,7 +70,7 @@ impl Proxy {
     }
 
     fn serve(&self, mut client: &TcpStream) -> io::Result<()> {
-        let (mut head, body) = read_request(client)?;
+        let (head, body) = read_request(client)?;
         if head[0].starts_with("POST /script ") {
             let requests = self.script(&String::from_utf8_lossy(&body));
             return respond(client, 200, &requests.join("\n"));
@@ -80,10 +79,6 @@ impl Proxy {
         let (verb, argument) = step.split_once(' ').unwrap_or((&step, ""));
         let stop_at = match verb {
             "pass" => None,
-            "old" => {
-                head.retain(|line| !line.to_lowercase().starts_with("prefer:"));
-                None
-            }
             "delay" => {
                 std::thread::sleep(Duration::from_millis(argument.parse().unwrap()));
                 None

@@ -3,8 +3,6 @@
 Keys expire by the store's time, which a heartbeat reports once all earlier writes were delivered. So a copy that is cut
 off keeps its keys, which may have been renewed, and says that it is out of date.
 
-An older server reports no time, and sends no heartbeats between changes. There, a busy range is read again.
-
 A forked child inherits the copy, but not the thread or task that follows the store. So it never uses that object.
 The blocking `Mirror` goes on with a successor. That resumes the watch if the copy is still current, and otherwise reads
 the range first. An `AsyncMirror` raises an error, since its `get` cannot wait for that.
@@ -29,9 +27,6 @@ from ._watch import AsyncWatch, Event, event_of
 _CURRENT_SECONDS = 3.0
 # How long the first use in a forked child waits for the range. After that, it gets the entries from before the fork.
 _CATCH_UP_SECONDS = 3.0
-_READ_AGAIN_SECONDS = 2.0
-# Reading again takes at most this share of the time.
-_READ_SHARE = 0.1
 _SWEEP_INTERVAL_MS = 500
 # Our clock may run this much faster than the store's.
 _CLOCK_RATIO = 17 / 16
@@ -80,7 +75,6 @@ class AsyncMirror:
         self._token = ""
         self._lag: _Lag | None = None
         self._confirmed = (Stopwatch(), 0.0)
-        self._read_again_after = _READ_AGAIN_SECONDS
         self._revision = 0
         self._seen = (0, False)
         self._news = transport.io.signal()
@@ -171,7 +165,6 @@ class AsyncMirror:
         if can_resume:
             copy._watch_from(self._token)
             copy._confirmed = self._confirmed
-            copy._read_again_after = self._read_again_after
             copy._notify()
         # Another thread may be first.
         successor = self._successors.setdefault(this_process(), copy)
@@ -191,7 +184,6 @@ class AsyncMirror:
         self._watch_from(snapshot.watch_token)
         self._confirmed = (started, _CURRENT_SECONDS)
         self._error = None
-        self._read_again_after = max(_READ_AGAIN_SECONDS, started.elapsed() / _READ_SHARE)
         self._notify()
 
     async def _run(self, must_read: bool) -> None:
@@ -216,7 +208,6 @@ class AsyncMirror:
                 else:
                     line = await self._watch._advance(has_begun=True)
                     await self._take(line)
-                    must_read = "op" in line and self._is_overdue()
             except FirnError as error:
                 if error.code == "client_closed":
                     raise
@@ -241,10 +232,6 @@ class AsyncMirror:
         if not self._is_closed:
             await news.wait(_ACCESS_POLL_SECONDS)
 
-    def _is_overdue(self) -> bool:
-        confirmed_at, _ = self._confirmed
-        return not self._watch._has_time and confirmed_at.elapsed() > self._read_again_after
-
     async def _take(self, line: dict[str, Any]) -> None:
         event = event_of(line)
         if event:
@@ -264,9 +251,6 @@ class AsyncMirror:
                 if not self._lag or self._lag.connection is not self._watch._connection:
                     self._lag = _Lag(self._watch._connection)
                 self._confirm(line["time_ms"], self._lag.measure(line["time_ms"]))
-            elif "progress" in line and not self._watch._has_time and not self._watch.unreachable_shards:
-                # An older server reports progress only when it has no change left to send.
-                self._confirm(int(time.time() * 1000), lag=0)
         self._notify()
 
     async def _with_value(self, event: Event) -> Event:

@@ -91,7 +91,6 @@ class AsyncWatch:
         self._target = f"{path}/watch?" + query_of({**options, "heartbeat": _HEARTBEAT})
         self._address = transport.route.current
         self._headers = {"Prefer": "time"} if wants_time else {}
-        self._has_time = False
         self._buffer = bytearray()
         self._is_closed = False
         self._reading: asyncio.Task[dict[str, Any]] | None = None
@@ -216,7 +215,6 @@ class AsyncWatch:
         self._transport.route.has_had_reply = True
         if response.status != HTTPStatus.OK:
             await connection.finish(_TIMER)
-        self._has_time = b"time" in response.headers.get(b"preference-applied", b"")
         # The first line only reports the start.
         self._move_past(await self._read_line(connection))
         return connection

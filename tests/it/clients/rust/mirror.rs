@@ -69,23 +69,3 @@ fn a_mirror_shows_no_half_batch_says_that_it_is_behind_and_starts_over() {
     assert_eq!(error.code(), Some(Code::PermissionDenied));
     assert!(!mirror.is_current());
 }
-
-#[test]
-#[ignore = "slow: cargo xtask test"]
-fn a_busy_mirror_of_an_older_server_is_confirmed_by_reading() {
-    let Setup { db, proxy, .. } = &Setup::with_keys("a");
-    let old = "old,".repeat(100);
-    proxy.script(&old);
-    let mut mirror = connect(&[&proxy.address])
-        .mirror(ScanOptions::default())
-        .unwrap();
-    proxy.script(&old);
-    until("changes count as confirmations", || {
-        db.put("b", "busy").unwrap();
-        proxy
-            .script(&old)
-            .into_iter()
-            .find(|line| line.contains("/range?"))
-    });
-    wait_for(&mut mirror, "ab", true);
-}
