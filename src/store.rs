@@ -564,13 +564,8 @@ impl Store {
     pub(crate) fn count(&self, range: &Range) -> Result<u64> {
         if let Self::Remote(client) = self {
             match client.count(range.remote()) {
-                // Fall back to a scan if the server is too old to count, or if the range is too large to count within
-                // one request's deadline.
-                Err(error)
-                    if matches!(
-                        error.code(),
-                        Some(Code::UnknownParameter | Code::DeadlineExceeded)
-                    ) => {}
+                // Fall back to a scan if the range is too large to count within one request's deadline.
+                Err(error) if error.code() == Some(Code::DeadlineExceeded) => {}
                 Err(error) if matches!(error.kind, ErrorKind::Deadline) => {}
                 counted => return Ok(counted?),
             }

@@ -232,8 +232,7 @@ struct RemoteFiles<'a> {
 }
 
 impl RemoteFiles<'_> {
-    /// Reads which store the checkpoint comes from. Returns the default if the server is of an earlier release that
-    /// does not send this.
+    /// Reads which store the checkpoint comes from. Returns the default if the server sends no such file.
     fn provenance(&self) -> Result<Provenance> {
         let Some(file) = self
             .checkpoint

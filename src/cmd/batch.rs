@@ -11,7 +11,6 @@ use firn_api::code::Code;
 use firn_engine::Db;
 use firn_import::input;
 use firn_server::http::offline_batch;
-use firn_service::request::kv::Condition;
 use serde_json::{Map, Value};
 
 use crate::cmd::batch_keys;
@@ -98,11 +97,6 @@ impl Operations {
         if !member("ns").is_null() {
             return Err("a batch cannot set ns per operation: pass the namespace with --ns".into());
         }
-        // Validate the conditions here, because an older server would silently treat `false` as no condition.
-        let if_absent = member("if_absent").as_bool();
-        let if_exists = member("if_exists").as_bool();
-        Condition::from_fields(if_absent, if_exists, member("if_version").as_u64())
-            .map_err(|e| e.detail)?;
         if member("op") == "get" || member("op") == "increment" {
             self.with_result.push(self.lines.len());
         }

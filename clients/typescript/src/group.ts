@@ -25,8 +25,8 @@ export async function sendGroup(session: Session, plan: Plan, waiters: Waiter[],
   try {
     await new Group(session, plan, waiters, onRefusal).finish();
   } catch {
-    // An older release, a proxy or the HTTP library has refused the whole request, so nothing was run. If the reason
-    // also holds for a lone request, each call will get that error itself.
+    // A proxy or the HTTP library has refused the whole request, so nothing was run. If the reason also holds for a
+    // lone request, each call will get that error itself.
     onRefusal();
     for (const waiter of waiters) waiter.settle({ kind: 'alone' });
   }

@@ -16,7 +16,7 @@ const WAIT = ['rate_limited', 'key_locked'];
 const ONLY_ELSEWHERE = ['log_poisoned', 'version_too_old'];
 const RETRIED = [...FAIL_OVER, ...WAIT, ...ONLY_ELSEWHERE];
 const ONLY_SOME_KEYS = ['no_leader', 'key_locked'];
-const KEY_REFUSED = ['unknown_parameter', 'unsupported'];
+const KEY_REFUSED = 'unsupported';
 const STORED_RESULTS = ['condition_failed', 'wrong_type', 'invalid_argument'];
 
 const SHORTEST_BACKOFF_MS = 10;
@@ -121,7 +121,7 @@ export class Policy {
       takesToken: false,
       keepsConnection: true,
     };
-    if (KEY_REFUSED.includes(code) && this.hasKey && this.start.key === 'random' && !this.isInDoubt) {
+    if (code === KEY_REFUSED && this.hasKey && this.start.key === 'random' && !this.isInDoubt) {
       this.hasKey = false;
       return decision;
     }

@@ -33,7 +33,6 @@ export class Runs {
   private spareRuns = 0;
   private snapshot: string | undefined;
   private hasHadSnapshot = false;
-  private storeHasSnapshots = true;
 
   constructor(
     private readonly transport: Transport,
@@ -69,7 +68,6 @@ export class Runs {
   /** Returns whether the run stands. Otherwise prepares the next. */
   private async settle(run: Transaction): Promise<boolean> {
     if (run.voidedBy) {
-      this.storeHasSnapshots = run.voidedBy.code !== 'unknown_parameter';
       if (this.isLate()) throw run.voidedBy;
       await this.pause();
       await this.openSnapshot();
@@ -107,13 +105,12 @@ export class Runs {
 
   private async openSnapshot(): Promise<boolean> {
     // The first one is granted after the timeout too, so that a slow function finishes.
-    if (!this.storeHasSnapshots || (this.hasHadSnapshot && this.isLate())) return false;
+    if (this.hasHadSnapshot && this.isLate()) return false;
     const request = { method: 'POST', target: `${this.path}/snapshots`, opensSnapshot: true };
     try {
       const reply = await this.transport.read<{ snapshot: string }>(request, this.transport.session.addresses.length);
       this.snapshot = reply.snapshot;
-    } catch (error) {
-      this.storeHasSnapshots = !hasCode(error, ['route_not_found']);
+    } catch {
       return false;
     }
     this.hasHadSnapshot = true;

@@ -17,7 +17,7 @@ import type { Transport } from './transport.js';
 import { Ticket } from './turns.js';
 import { checkOptions, checkValue, Entry, fromBinary, type KeyLike, member, toBinary, type Value } from './values.js';
 
-const SNAPSHOT_LOST = ['snapshot_expired', 'unknown_parameter'];
+const SNAPSHOT_LOST = ['snapshot_expired'];
 
 interface Put {
   value: Value;

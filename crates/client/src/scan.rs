@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_api::code::Code;
 use firn_api::http::{
     EntryBody, KV_CURSOR, NDJSON, PREFER, PREFER_LAST_PAGE, PREFER_NO_WATCH_TOKEN, StreamEnd,
     WatchLine, bytes_member,
@@ -371,13 +370,7 @@ impl Scan {
             return Ok(None);
         }
         if self.stream.is_none() {
-            self.stream = Some(match self.open_stream().await {
-                Err(error) if self.takes_parts && error.code() == Some(Code::UnknownParameter) => {
-                    self.takes_parts = false;
-                    self.open_stream().await?
-                }
-                opened => opened?,
-            });
+            self.stream = Some(self.open_stream().await?);
         }
         let idle_timeout = self.client.transport().settings.deadline;
         let Some(stream) = &mut self.stream else {

@@ -199,12 +199,7 @@ impl Transaction {
     }
 
     fn record(&self, error: &Error) {
-        if self.client.at.is_some()
-            && matches!(
-                error.code(),
-                Some(Code::SnapshotExpired | Code::UnknownParameter)
-            )
-        {
+        if self.client.at.is_some() && error.code() == Some(Code::SnapshotExpired) {
             locked(&self.state).snapshot_failure = Some(error.clone());
         }
     }

@@ -282,7 +282,7 @@ test('gets go alone for as long as their values are large', async (context) => {
 });
 
 const REFUSALS = {
-  'an older server': (group) => group.reply({ code: 'route_not_found', detail: '' }, 404),
+  'an unknown route': (group) => group.reply({ code: 'route_not_found', detail: '' }, 404),
   'a proxy': (group) => group.reply('<html>', 413),
   'a page in place of the lines': (group) => group.reply('<html>\n'),
   'a rate limit': (group) => group.answerAll(problem('rate_limited')),
@@ -342,7 +342,7 @@ test('a write stays in doubt when its next group is refused', async (context) =>
   (await store.takeOne()).end();
   await store.pass(FIRST_PAUSE_MS);
   (await store.takeOne()).refuse('route_not_found');
-  (await store.takeOne()).refuse('unknown_parameter');
+  (await store.takeOne()).refuse('unsupported');
   await settle();
   assert.ok(call.error instanceof OutcomeUnknown);
 });

@@ -547,7 +547,7 @@ class RealStore(ForkCase):
                     written = [(await anext(watch)).version for _ in range(len(versions) + 1)]
                 self.assertEqual(written, [*sorted(versions), end])
 
-        # The last one repeats the writes alone, as with a node of an older release.
+        # The last one repeats the writes alone, as behind a proxy that lacks the route.
         scripts = ["lose,lose", 'cut "index":15', "close,lose,refuse no_leader", "lose,refuse route_not_found"]
         with always_group():
             for steps in scripts:

@@ -24,8 +24,7 @@ fn commands_fail_over_and_only_single_writes_have_keys() {
         b"5"
     );
 
-    // A server that cannot count sends the keys.
-    proxy.script("refuse unknown_parameter");
+    proxy.script("");
     assert_eq!(run("scan --count", ""), "1\n");
     run("import - --format lines", "b\t1\nc\t2\n");
     let requests = proxy.script("").join("\n");

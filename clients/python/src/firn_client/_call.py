@@ -157,7 +157,6 @@ class Call:
             self._key = random_key()
         if self._key is None:
             return request
-        # A server that knows no idempotency keys refuses the query parameter, but would ignore the header.
         separator = "&" if "?" in request.target else "?"
         key = quote(self._key, safe="") if self._key_kind == "own" else self._key
         target = f"{request.target}{separator}idempotency_key={key}"

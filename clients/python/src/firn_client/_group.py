@@ -131,7 +131,7 @@ class Group:
             if error.code in RETRIED:
                 self._fail(error)
             else:
-                # No operation was run. The server may be an older release, or a proxy may not know the route.
+                # No operation was run. A proxy may not know the route.
                 route.suspend_groups()
                 self._dismiss()
 

@@ -18,7 +18,7 @@ _WAIT = {"rate_limited", "key_locked"}
 _ONLY_ELSEWHERE = {"log_poisoned", "version_too_old"}
 RETRIED = _FAIL_OVER | _WAIT | _ONLY_ELSEWHERE
 ONLY_SOME_KEYS = {"no_leader", "key_locked"}
-_KEY_REFUSED = {"unknown_parameter", "unsupported"}
+_KEY_REFUSED = "unsupported"
 # The server stores these errors under the idempotency key, so no earlier attempt can have succeeded.
 _STORED_RESULTS = {"condition_failed", "wrong_type", "invalid_argument"}
 
@@ -91,7 +91,7 @@ class Decision:
 
 def is_final(code: str) -> bool:
     """Whether any call fails with this error if its first attempt gets it."""
-    return code not in RETRIED and code not in _KEY_REFUSED
+    return code not in RETRIED and code != _KEY_REFUSED
 
 
 def backoff(failing_for: float, random: float) -> float:
@@ -120,7 +120,7 @@ class Policy:
 
     def on_failure(self, failed: FailedAttempt) -> Decision:
         code = failed.code
-        if code in _KEY_REFUSED and self.has_key and self._start.key == "random" and not self.is_in_doubt:
+        if code == _KEY_REFUSED and self.has_key and self._start.key == "random" and not self.is_in_doubt:
             self.has_key = False
             return Decision("retry")
         if code not in RETRIED:

@@ -56,7 +56,6 @@ class Runs(Generic[T]):
         self._spare_runs = 0
         self._snapshot = ""
         self._has_had_snapshot = False
-        self._store_has_snapshots = True
         self._failure: Exception | None = None
 
     async def finish(self, takes_turns: bool = True) -> T:
@@ -92,7 +91,6 @@ class Runs(Generic[T]):
     async def _settle(self, run: AsyncTransaction, takes_turns: bool) -> bool:
         """Returns whether the run stands. Otherwise prepares the next."""
         if run._void:
-            self._store_has_snapshots = run._void.code != "unknown_parameter"
             if not self._time_left():
                 raise run._void
             await self._pause()
@@ -132,13 +130,12 @@ class Runs(Generic[T]):
 
     async def _open_snapshot(self) -> bool:
         # The first one is granted after the timeout too, so that a slow function finishes.
-        if not self._store_has_snapshots or (self._has_had_snapshot and not self._time_left()):
+        if self._has_had_snapshot and not self._time_left():
             return False
         request = Request("POST", f"{self._path}/snapshots", opens_snapshot=True)
         try:
             reply = await self._transport.for_one_round().read(request)
-        except FirnError as error:
-            self._store_has_snapshots = error.code != "route_not_found"
+        except FirnError:
             return False
         self._snapshot = reply["snapshot"]
         self._has_had_snapshot = True

@@ -21,8 +21,6 @@ from ._values import Duration, Entry, Json, Key, Value, frozen_value, key_bytes,
 
 T = TypeVar("T")
 
-_SNAPSHOT_LOST = {"snapshot_expired", "unknown_parameter"}
-
 
 @dataclass
 class _Put:
@@ -104,7 +102,7 @@ class AsyncTransaction:
         try:
             return await reading
         except FirnError as error:
-            if self._at and error.code in _SNAPSHOT_LOST and not self._has_ended:
+            if self._at and error.code == "snapshot_expired" and not self._has_ended:
                 self._void = error
             raise
 

@@ -44,8 +44,6 @@ pub(crate) struct Runs<'a> {
     run_started_at: Instant,
     snapshot: Option<HeldSnapshot>,
     has_asked_for_snapshot: bool,
-    /// Whether a node is of a release that cannot read named snapshots.
-    lacks_snapshots: bool,
     ticket: Option<Ticket>,
     /// The value of `count` at which the ticket expires.
     ticket_ends_with: u32,
@@ -66,7 +64,6 @@ impl<'a> Runs<'a> {
             run_started_at: now,
             snapshot: None,
             has_asked_for_snapshot: false,
-            lacks_snapshots: false,
             ticket: None,
             ticket_ends_with: 0,
             id: random(),
@@ -118,7 +115,6 @@ impl<'a> Runs<'a> {
         let mut state = std::mem::take(&mut *locked(&self.state));
         let had_snapshot = self.snapshot.take().is_some();
         if let Some(error) = state.snapshot_failure.take() {
-            self.lacks_snapshots = error.code() == Some(Code::UnknownParameter);
             self.pause().await;
             return self.prepare_reader(error).await.map(|()| false);
         }
@@ -147,17 +143,11 @@ impl<'a> Runs<'a> {
     async fn prepare_reader(&mut self, error: Error) -> Result<()> {
         self.ticket = None;
         let is_first_try = !std::mem::replace(&mut self.has_asked_for_snapshot, true);
-        if !self.lacks_snapshots && (is_first_try || !self.time_left().is_zero()) {
-            match HeldSnapshot::of_namespace(self.client).await {
-                Ok(snapshot) => {
-                    self.snapshot = Some(snapshot);
-                    return Ok(());
-                }
-                Err(refusal) => {
-                    let status = refusal.problem().map(|problem| problem.status);
-                    self.lacks_snapshots = status == Some(http::StatusCode::NOT_FOUND.as_u16());
-                }
-            }
+        if (is_first_try || !self.time_left().is_zero())
+            && let Ok(snapshot) = HeldSnapshot::of_namespace(self.client).await
+        {
+            self.snapshot = Some(snapshot);
+            return Ok(());
         }
         if self.time_left().is_zero() {
             return Err(error);

@@ -133,8 +133,7 @@ impl<'a> Attempts<'a> {
             .or(self.transport.own_key.as_deref())
     }
 
-    /// Adds the idempotency key and the headers of a write to `request`. The key goes into the query and not into a
-    /// header: a server without support for keys refuses an unknown parameter, but would silently ignore a header.
+    /// Adds the idempotency key and the headers of a write to `request`.
     pub(super) fn complete(&mut self, mut request: ApiRequest) -> ApiRequest {
         if self.needs_key() {
             self.random_key = Some(unique_id());

@@ -97,8 +97,8 @@ impl Direct {
             return Ok(reply);
         }
         let detail = format!("{base} is no longer a node of the store");
-        // The request may have run all the same: an earlier release ignores the store's ID in a request, and a proxy
-        // may hide the outcome. Only a clear error code shows that it has not.
+        // The request may have run all the same: a proxy may hide the outcome. Only a clear error code shows that it
+        // has not.
         let refused = check(reply).await.err();
         Err(match refused.and_then(|failed| failed.error.code()) {
             None | Some(Code::OutcomeUnknown | Code::DeadlineExceeded) => {

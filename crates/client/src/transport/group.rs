@@ -5,7 +5,7 @@
 //! |---|---|
 //! | has a line for each operation | get their own results and errors |
 //! | breaks off, or never comes | fail together, except those whose line has arrived |
-//! | is a permanent error, such as an older server's 404 | were not run, and are sent alone; grouping is suspended |
+//! | is a permanent error, such as a proxy's 404 | were not run, and are sent alone; grouping is suspended |
 
 #[cfg(test)]
 mod tests;

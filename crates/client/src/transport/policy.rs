@@ -46,7 +46,7 @@
 //! | `overloaded`, `too_many_connections` | moves on | moves on |
 //! | `log_poisoned`, `version_too_old` | moves on, and gives up after one such error for each address | the same |
 //! | `rate_limited`, `key_locked` | backs off, and retries at the same address | the same |
-//! | `unknown_parameter` or `unsupported`, with a random key | is sent again at once, without the key | gives up |
+//! | `unsupported`, with a random key | is sent again at once, without the key | gives up |
 //! | `condition_failed`, `wrong_type`, `invalid_argument` | fails with that error | the same: it is the stored result |
 //! | any other error | gives up | gives up |
 //!
@@ -294,7 +294,7 @@ impl Policy {
 
     fn must_drop_key(&self, code: Option<Code>) -> bool {
         let is_refused = match code {
-            Some(Code::UnknownParameter | Code::Unsupported) => true,
+            Some(Code::Unsupported) => true,
             Some(Code::LimitExceeded) => self.start.may_have_large_reply,
             _ => false,
         };

@@ -78,7 +78,7 @@ fn each_write_of_a_group_is_applied_once() {
         "lose",
         "lose,lose,refuse overloaded",
         "cut \"index\":50",
-        // The repeats reach a node of an older release, and go alone.
+        // The repeats reach a proxy that lacks the route, and go alone.
         "lose,refuse route_not_found",
     ];
     for script in scripts {
