@@ -127,9 +127,3 @@ pub struct TreeBody {
     /// The levels, starting with L0.
     pub levels: Vec<LevelBody>,
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::CompactionBody as MergeBody;
-#[doc(hidden)]
-pub use self::SlowRequestBody as SlowBody;

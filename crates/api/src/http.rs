@@ -842,12 +842,6 @@ pub fn bytes_member(
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::CommandArg as Word;
-#[doc(hidden)]
-pub use self::FORMAT_VERSION_HEADER as LEVEL_HEADER;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -383,10 +383,6 @@ impl<'a> Json<'a> {
     }
 }
 
-// Former name, kept for compatibility.
-#[doc(hidden)]
-pub use self::SyntaxError as Syntax;
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -34,9 +34,3 @@ pub mod shards;
 pub mod size;
 pub mod status;
 pub mod text;
-
-// Former module paths, kept for compatibility.
-#[doc(hidden)]
-pub use self::checkpoint as copy;
-#[doc(hidden)]
-pub use self::lenient_json as json;

@@ -861,13 +861,6 @@ impl Scan {
         }
     }
 
-    /// Former name of [`Scan::snapshot`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn one_instant(self) -> Self {
-        self.snapshot()
-    }
-
     /// Involves only the shards that own the range, like [`scan::Scan::without_watch_token`].
     #[must_use]
     pub fn without_watch_token(self) -> Self {

@@ -305,13 +305,6 @@ impl Scan {
         }
     }
 
-    /// Former name of [`Scan::snapshot`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn one_instant(self) -> Self {
-        self.snapshot()
-    }
-
     /// Returns the data type of the last entry unless it is a string: `hash`, `list`, `set`, `zset` or `stream`. The
     /// value of such an entry is in `DUMP` format.
     pub fn kind(&self) -> Option<&str> {

@@ -229,7 +229,7 @@ fn an_export_is_a_consistent_snapshot() {
     for key in &keys {
         client.put(key, old.clone()).unwrap();
     }
-    let mut scan = client.scan(ScanOptions::default()).one_instant();
+    let mut scan = client.scan(ScanOptions::default()).snapshot();
     let first = scan.next().unwrap().unwrap();
     assert_eq!(first.key, keys[0].as_bytes());
     for key in &keys {
@@ -245,7 +245,7 @@ fn an_export_is_a_consistent_snapshot() {
     }
     assert!(scan.next().is_none());
     let options = ScanOptions::prefix("key000").reverse().limit(3);
-    let scan = client.scan(options).one_instant();
+    let scan = client.scan(options).snapshot();
     let found: Vec<_> = scan.map(|entry| entry.unwrap().key).collect();
     assert_eq!(found, ["key0009", "key0008", "key0006"]);
 }

@@ -66,7 +66,7 @@ async fn main() -> Result<(), Error> {
         .collect();
     client.put("large", large.clone()).await?;
     assert!(client.get("large").await?.unwrap().value == large);
-    let mut stream = client.scan(ScanOptions::default()).one_instant();
+    let mut stream = client.scan(ScanOptions::default()).snapshot();
     while let Some(entry) = stream.next().await? {
         count -= usize::from(odd.contains(&&entry.key[..]));
     }
