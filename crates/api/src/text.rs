@@ -56,26 +56,20 @@ pub fn is_utf16(text: &[u8]) -> bool {
 /// # Errors
 /// A message that describes the encoding problem and how to fix it.
 pub fn decode_saved(text: &[u8]) -> Result<String, String> {
-    let encoding_error = |what: &str| Err(format!("{what}: save it as UTF-8"));
-    let Some(decode_unit) = utf16_order(text) else {
-        return match std::str::from_utf8(without_mark(text)) {
-            Ok(text) => Ok(text.into()),
-            Err(_) if is_utf16(text) => {
-                encoding_error("the text is UTF-16 without a byte order mark")
-            }
-            Err(error) => {
-                let before = &without_mark(text)[..error.valid_up_to()];
-                let line = before.iter().filter(|&&byte| byte == b'\n').count() + 1;
-                encoding_error(&format!("line {line} is not UTF-8"))
-            }
-        };
+    let decoded = match text {
+        [0xff, 0xfe, rest @ ..] => String::from_utf16le(rest),
+        [0xfe, 0xff, rest @ ..] => String::from_utf16be(rest),
+        _ => {
+            let text = without_mark(text);
+            return str::from_utf8(text).map(Into::into).map_err(|error| {
+                let line = text[..error.valid_up_to()]
+                    .split(|&byte| byte == b'\n')
+                    .count();
+                format!("line {line} is not UTF-8: save it as UTF-8")
+            });
+        }
     };
-    let (pairs, rest) = text.as_chunks::<2>();
-    let units = pairs[1..].iter().map(|&pair| decode_unit(pair));
-    match char::decode_utf16(units).collect::<Result<String, _>>() {
-        Ok(text) if rest.is_empty() => Ok(text),
-        _ => encoding_error("the text is invalid UTF-16"),
-    }
+    decoded.map_err(|_| "the text is invalid UTF-16: save it as UTF-8".into())
 }
 
 /// Decodes percent-encoding. Every byte outside a `%XX` escape is kept unchanged, including `/` and `+`.
@@ -319,7 +313,7 @@ mod tests {
         }
         for (saved, part) in [
             (&b"a\nb = \"Z\xfcrich\"\n"[..], "line 2 is not UTF-8"),
-            (&little_endian[2..], "UTF-16 without a byte order mark"),
+            (&little_endian[2..], "line 1 is not UTF-8"),
             (&little_endian[..5], "invalid UTF-16"),
         ] {
             let error = decode_saved(saved).unwrap_err();

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek as _, Write as _};
 use std::path::Path;
 
-use firn_api::text::{utf16_order, without_mark};
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 use firn_engine::options::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use flate2::bufread::MultiGzDecoder;
 
@@ -104,16 +104,22 @@ pub fn len(path: &Path) -> Option<u64> {
 /// Strips the BOM and converts UTF-16 to UTF-8.
 pub(crate) fn text(mut input: Input) -> Result<Input> {
     let first = first_bytes(&mut input)?;
-    if let Some(order) = utf16_order(&first) {
-        let rest = Cursor::new(first[2..].to_vec()).chain(input);
-        return Ok(boxed(Box::new(Utf16::new(rest, order))));
-    }
     if let [1..=127, 0, 1..=127, 0] | [0, 1..=127, 0, 1..=127] = first[..] {
         let detail = "cannot read UTF-16 without a byte order mark: save the file as UTF-8";
         return Err(Failure::usage(detail));
     }
-    let rest = without_mark(&first).to_vec();
-    Ok(boxed(Box::new(Cursor::new(rest).chain(input))))
+    let (encoding, mark_len) = Encoding::for_bom(&first).unwrap_or((UTF_8, 0));
+    let rest = boxed(Box::new(
+        Cursor::new(first[mark_len..].to_vec()).chain(input),
+    ));
+    if encoding == UTF_8 {
+        return Ok(rest);
+    }
+    Ok(boxed(Box::new(Utf16 {
+        from: rest,
+        decoder: encoding.new_decoder_without_bom_handling(),
+        has_ended: false,
+    })))
 }
 
 /// Detects the compression format from a file's first bytes.
@@ -174,59 +180,33 @@ fn explain(message: String) -> String {
     }
 }
 
-/// A reader that converts UTF-16 to UTF-8.
-struct Utf16<R> {
-    from: R,
-    order: fn([u8; 2]) -> u16,
-    /// The first byte of an incomplete code unit.
-    odd_byte: Option<u8>,
-    /// A high surrogate whose low surrogate has not been read yet.
-    high_surrogate: Option<u16>,
-    ready: Cursor<Vec<u8>>,
+/// A reader that converts UTF-16 to UTF-8. It fails at invalid input, which `encoding_rs_io` would silently replace.
+///
+/// REQUIRES: each read has room for a whole character, as the reads of a [`BufReader`] have.
+struct Utf16 {
+    from: Input,
+    decoder: Decoder,
+    has_ended: bool,
 }
 
-impl<R: Read> Utf16<R> {
-    fn new(from: R, order: fn([u8; 2]) -> u16) -> Self {
-        Self {
-            from,
-            order,
-            odd_byte: None,
-            high_surrogate: None,
-            ready: Cursor::default(),
-        }
-    }
-
-    /// Decodes the next chunk. Returns `false` at the end of the input.
-    fn decode(&mut self) -> io::Result<bool> {
-        let invalid = || {
-            let detail = "invalid UTF-16: save the file as UTF-8";
-            io::Error::new(io::ErrorKind::InvalidData, detail)
-        };
-        let mut bytes = Vec::from_iter(self.odd_byte.take());
-        let read = self.from.by_ref().take(64 << 10).read_to_end(&mut bytes)?;
-        let (pairs, rest) = bytes.as_chunks::<2>();
-        self.odd_byte = rest.first().copied();
-        let mut code_units = Vec::from_iter(self.high_surrogate.take());
-        code_units.extend(pairs.iter().map(|&pair| (self.order)(pair)));
-        if read > 0 {
-            self.high_surrogate = code_units.pop_if(|last| (0xd800..0xdc00).contains(last));
-        } else if self.odd_byte.is_some() {
-            return Err(invalid());
-        }
-        let text = char::decode_utf16(code_units).collect::<std::result::Result<String, _>>();
-        self.ready = Cursor::new(text.map_err(|_| invalid())?.into_bytes());
-        Ok(read > 0)
-    }
-}
-
-impl<R: Read> Read for Utf16<R> {
+impl Read for Utf16 {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let read = self.ready.read(buffer)?;
-            if read > 0 || buffer.is_empty() || !self.decode()? {
-                return Ok(read);
+        while !self.has_ended {
+            let bytes = self.from.fill_buf()?;
+            self.has_ended = bytes.is_empty();
+            let (result, read, written) =
+                self.decoder
+                    .decode_to_utf8_without_replacement(bytes, buffer, self.has_ended);
+            self.from.consume(read);
+            if let DecoderResult::Malformed(..) = result {
+                let detail = "invalid UTF-16: save the file as UTF-8";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, detail));
+            }
+            if written > 0 {
+                return Ok(written);
             }
         }
+        Ok(0)
     }
 }
 

@@ -55,6 +55,22 @@ fn byte_order_marks_and_line_endings_are_accepted() {
         &utf16(lines)[2..],
         "UTF-16 without a byte order mark",
     );
+    let lone_surrogate = b"\x00\xd8a\x00";
+    for end in [&lone_surrogate[..], &lone_surrogate[..2], b"a"] {
+        refuses(
+            "lines",
+            &[],
+            &[&utf16(lines), end].concat(),
+            "invalid UTF-16",
+        );
+    }
+    let long = "\u{1f600}".repeat(100_000);
+    stores(
+        "lines",
+        &[],
+        &utf16(&format!("a\t{long}\n")),
+        &format!("a\t{long}\n"),
+    );
     let json = "{\"key\":\"a\",\"value\":\"\u{1f600}\"}\r\n\r\n";
     stores("ndjson", &[], &utf16(json), "a\t\u{1f600}\n");
     let test_dir = TestDir::new();
