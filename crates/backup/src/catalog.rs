@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use chrono::{DateTime, Utc};
 use firn_engine::SeqNo;
 use firn_replica::shard::{self, ShardId};
 
@@ -435,18 +436,8 @@ pub fn utc_ceil(ms: u64) -> String {
 
 /// Formats Unix milliseconds as a UTC date and time.
 pub fn utc(ms: u64) -> String {
-    let (days, second) = (ms / 86_400_000, ms / 1_000 % 86_400);
-    // Days are counted from 1 March of the year 0, so that the leap day is the last of a year.
-    let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = era * 400 + year + u64::from(month <= 2);
-    let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+    let time = DateTime::from_timestamp_secs((ms / 1_000).cast_signed());
+    time.unwrap_or(DateTime::<Utc>::MAX_UTC).to_string()
 }
 
 #[cfg(test)]
