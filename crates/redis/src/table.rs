@@ -50,7 +50,7 @@ macro_rules! commands {
 #[inline]
 fn require_keys(command: &Command<()>, context: &Context, args: Args<'_>) -> CommandResult {
     // The store checks reads itself, except those served from a transaction's write set.
-    let is_checked_by_read = command.exec_mode == ExecMode::Read && context.txn.write_set.is_none();
+    let is_checked_by_read = command.exec_mode == ExecMode::Read && !context.txn.has_write_set();
     if is_checked_by_read || !context.ns.is_limited() {
         return Ok(());
     }

@@ -357,12 +357,12 @@ impl Collection {
         kind: Option<Type>,
     ) -> Result<Option<Box<Self>>, CommandError> {
         txn.spend(cost::ACCESS)?;
-        if txn.expects_subkeys && txn.require_acked().is_ok() {
+        if txn.collections.expects_subkeys && txn.require_acked().is_ok() {
             txn.check_size(key, 0)?;
             txn.take_snapshot()?;
         }
         let Some(found) = txn.view(key)? else {
-            txn.expects_subkeys = false;
+            txn.collections.expects_subkeys = false;
             return Ok(None);
         };
         txn.record_read(Some(&found));
@@ -370,11 +370,11 @@ impl Collection {
             require_type(&found, kind)?;
         }
         let is_external = matches!(*found.value, [_, EXTERNAL_FORM | INDEXED_FORM, ..]);
-        txn.expects_subkeys = found.is_typed && is_external;
+        txn.collections.expects_subkeys = found.is_typed && is_external;
         if txn.write_set.is_some() || txn.snapshot.is_some() {
             return Self::load(txn, key, &found).map(Some);
         }
-        if !txn.expects_subkeys {
+        if !txn.collections.expects_subkeys {
             let mut collection = Self::of(key, &found)?;
             if collection.read_pages(txn)? {
                 return Ok(Some(collection));
@@ -460,13 +460,13 @@ impl Collection {
         self.move_if_due(txn)?;
         self.update_pages(txn)?;
         self.update_pointers(txn)?;
-        let mut metadata = std::mem::take(&mut txn.metadata_buffer);
+        let mut metadata = std::mem::take(&mut txn.collections.metadata_buffer);
         metadata.clear();
         metadata.reserve(METADATA_BYTES);
         self.encode_to(&mut metadata);
         let kind = value_kind(&metadata, true);
         let written = txn.put_as(&self.key, &metadata, self.expiry, kind);
-        txn.metadata_buffer = metadata;
+        txn.collections.metadata_buffer = metadata;
         written
     }
 

@@ -29,9 +29,9 @@ impl Transaction {
     #[inline]
     fn cache_subkey_namespace(&mut self) -> CommandResult {
         let id = self.ns.id();
-        if !matches!(self.subkey_namespace_cache, Some((cached, _)) if cached == id) {
+        if !matches!(self.collections.subkey_namespace, Some((cached, _)) if cached == id) {
             let scoped = self.store().subkeys_of(&self.ns)?;
-            self.subkey_namespace_cache = scoped.map(|scoped| (id, scoped));
+            self.collections.subkey_namespace = scoped.map(|scoped| (id, scoped));
         }
         Ok(())
     }
@@ -39,7 +39,7 @@ impl Transaction {
     /// The hidden namespace with the subkeys of the selected database, if it exists.
     fn subkey_namespace(&mut self) -> Result<Option<ScopedNamespace>, CommandError> {
         self.cache_subkey_namespace()?;
-        let cached = self.subkey_namespace_cache.as_ref();
+        let cached = self.collections.subkey_namespace.as_ref();
         Ok(cached.map(|(_, scoped)| scoped.clone()))
     }
 
@@ -47,7 +47,7 @@ impl Transaction {
         let mut subkeys = None;
         if self.write_set.is_some() || self.snapshot.is_none() {
             self.cache_subkey_namespace()?;
-            subkeys = self.subkey_namespace_cache.as_ref().map(|(_, it)| it);
+            subkeys = self.collections.subkey_namespace.as_ref().map(|(_, it)| it);
         }
         if let Some((write_set, subkeys)) = self.write_set.as_ref().zip(subkeys)
             && let Some(pending_entry) = write_set.get(subkeys.id(), key)
@@ -69,7 +69,7 @@ impl Transaction {
     /// Adds a write to the cached subkey namespace, if it exists.
     #[inline]
     fn write_subkey(&mut self, key: &[u8], write: PendingWrite<'_>) -> CommandResult {
-        if let Some((_, subkeys)) = &self.subkey_namespace_cache {
+        if let Some((_, subkeys)) = &self.collections.subkey_namespace {
             let writes = self.write_set.as_mut();
             let writes = writes.ok_or(CommandError::NeedsTransaction)?;
             writes.insert(subkeys, key, write);
@@ -88,10 +88,10 @@ impl Transaction {
             return Err(error.into());
         }
         self.cache_subkey_namespace()?;
-        if self.subkey_namespace_cache.is_none() {
+        if self.collections.subkey_namespace.is_none() {
             self.require_blocking_pool()?;
             let created = self.store().create_subkey_namespace(&self.ns)?;
-            self.subkey_namespace_cache = Some((self.ns.id(), created));
+            self.collections.subkey_namespace = Some((self.ns.id(), created));
         }
         self.write_subkey(key, PendingWrite::plain(value))?;
         self.check_write_set()

@@ -15,10 +15,9 @@ impl Transaction {
     #[inline]
     pub fn enter(&mut self, attempt: &mut Txn) {
         std::mem::swap(&mut self.batch, &mut attempt.batch);
-        std::mem::swap(self.scans.get_mut(), &mut attempt.scans);
         let spare = self.spare_write_set.take().unwrap_or_default();
         self.write_set = Some(std::mem::replace(&mut attempt.writes, spare));
-        self.is_latched = attempt.is_latched;
+        self.attempt.borrow_from(attempt);
         self.may_block = attempt.may_block;
         self.load_fence();
         self.fence.is_strict = attempt.was_refused;
@@ -28,11 +27,9 @@ impl Transaction {
     #[inline]
     pub fn give_back(&mut self, attempt: &mut Txn) {
         std::mem::swap(&mut self.batch, &mut attempt.batch);
-        std::mem::swap(self.scans.get_mut(), &mut attempt.scans);
         let writes = self.write_set.take().unwrap_or_default();
         self.spare_write_set = Some(std::mem::replace(&mut attempt.writes, writes));
-        attempt.needs_fresh_state |= std::mem::take(self.needs_fresh_state.get_mut());
-        attempt.has_upkeep |= std::mem::take(&mut self.has_upkeep);
+        self.attempt.give_back(attempt);
     }
 
     /// Discards the events and statistics of an earlier attempt.
@@ -44,7 +41,7 @@ impl Transaction {
         self.instant.rewind_random();
         self.lookups.hits = 0;
         self.lookups.misses = 0;
-        self.subkey_namespace_cache = None;
+        self.collections.subkey_namespace = None;
         self.meter.unfinished.clear();
         self.reset_work();
     }
@@ -160,7 +157,7 @@ impl Transaction {
     ) -> CommandResult {
         let ns = ns.unwrap_or(&self.ns);
         if let Some(writes) = &mut self.write_set {
-            if !self.skips_read_set {
+            if !self.attempt.skips_read_set {
                 let condition = found.as_ref().map_or(Condition::Absent, |found| {
                     Condition::VersionEquals(SeqNo(found.version))
                 });

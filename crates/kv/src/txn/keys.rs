@@ -143,6 +143,15 @@ impl Transaction {
         Ok(())
     }
 
+    /// Moves the writes of a step that has ended to the batch.
+    #[inline]
+    pub fn end_step(&mut self) -> CommandResult {
+        match &mut self.write_set {
+            Some(writes) => Ok(writes.emit(&mut self.batch)?),
+            None => Ok(()),
+        }
+    }
+
     /// Moves the writes of the running step to the batch, so that its later ones cannot replace or overtake them.
     pub(crate) fn emit_writes(&mut self) -> CommandResult {
         let writes = self
@@ -261,7 +270,7 @@ impl Transaction {
     pub fn clear_namespace(&mut self, ns: &ScopedNamespace) -> CommandResult {
         self.delete_range(ns, Vec::new(), None)?;
         // Require a read barrier, because this depends on which namespaces exist, which the read set does not cover.
-        *self.needs_fresh_state.get_mut() = true;
+        self.attempt.require_fresh_state();
         match self.kv.store.subkeys_of(ns)? {
             // A shard leaves the subkeys to garbage collection. Deleting them all would also hit collections that are
             // being moved here.

@@ -9,12 +9,15 @@
 //! | Part | Methods of [`Transaction`] |
 //! |---|---|
 //! | [`WriteSet`] | `keys`, `scan`, `attempt`, `savepoint` |
+//! | [`AttemptState`] | `attempt` |
 //! | `instant` | `time`, `overdue` |
 //! | [`ExpiredFields`] | `field_expiry` |
 //! | `fence` | `ownership` |
 //! | [`shard_reads`] | `over_shards` |
 
 mod attempt;
+pub mod attempt_state;
+mod collection_cache;
 pub mod expired_fields;
 mod fence;
 mod field_expiry;
@@ -31,7 +34,6 @@ mod time;
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 pub use expired_fields::ExpiredFields;
 use firn_api::code::Code;
@@ -45,15 +47,15 @@ use firn_store::cost;
 use firn_store::error::Error;
 use firn_store::store::overdue::FirstDeadline;
 use firn_store::store::read::CollectionSnapshot;
-use firn_store::txn::scans::Scans;
 pub use firn_store::txn::write_set::{Bytes, KeyEntry, KeyPart, WriteSet};
-use parking_lot::Mutex;
 
 use crate::databases::database_name;
 use crate::error::{CommandError, CommandResult, Wait};
 use crate::event::Event;
 use crate::meter::{Meter, Work};
 use crate::state::Kv;
+use crate::txn::attempt_state::AttemptState;
+use crate::txn::collection_cache::CollectionCache;
 use crate::txn::instant::Instant;
 use crate::txn::lookups::Lookups;
 use crate::txn::shard_reads::ShardReads;
@@ -85,39 +87,25 @@ pub struct Transaction {
     pub snapshot: Option<CollectionSnapshot>,
     /// A format version that the store is known to have, so that the check is not repeated.
     known_format_version: u16,
-    /// Cache of the last lookup from a namespace id to the hidden namespace with its subkeys.
-    pub(crate) subkey_namespace_cache: Option<(u32, ScopedNamespace)>,
-    /// Whether the last collection that was read is external. The next read then takes its snapshot first, which saves
-    /// reading the metadata twice.
-    pub(crate) expects_subkeys: bool,
-    /// Memory for encoding metadata, which the next command reuses.
-    pub(crate) metadata_buffer: Vec<u8>,
+    pub(crate) collections: CollectionCache,
     /// The work and memory of the running command.
     pub meter: Meter,
     fence: fence::Fence,
     /// Its time and its random numbers.
     pub instant: Instant,
     /// The writes so far. `Some` only inside an attempt.
-    pub write_set: Option<Box<WriteSet>>,
+    pub(crate) write_set: Option<Box<WriteSet>>,
     /// An empty write set. It is swapped into the attempt while this transaction borrows the attempt's own, which saves
     /// an allocation.
     spare_write_set: Option<Box<WriteSet>>,
     /// The writes of earlier steps, and the read set as conditions.
     pub batch: Batch,
-    /// The ranges that the attempt has scanned.
-    pub scans: Mutex<Scans>,
+    /// The rest of what it has borrowed from the attempt.
+    pub attempt: AttemptState,
     /// The source of stored data in a transaction over shards.
-    pub shard_reads: Option<Arc<dyn ShardReads>>,
-    /// Whether the running command holds key latches, so that other clients may be waiting for it.
-    pub is_latched: bool,
-    /// Whether the running command's result depends on more than its read set.
-    pub needs_fresh_state: AtomicBool,
-    /// Whether expired fields were deleted for a command.
-    pub has_upkeep: bool,
-    /// Planted bug for tests: reads are not added to the read set.
-    pub skips_read_set: bool,
+    pub(crate) shard_reads: Option<Arc<dyn ShardReads>>,
     /// The version of the client's last write, until that write is acknowledged. The client's reads must see it.
-    pub last_unacked: Option<SeqNo>,
+    last_unacked: Option<SeqNo>,
 }
 
 impl Transaction {
@@ -137,9 +125,7 @@ impl Transaction {
             shows_values: false,
             snapshot: None,
             known_format_version: formats::OLDEST,
-            subkey_namespace_cache: None,
-            expects_subkeys: false,
-            metadata_buffer: Vec::new(),
+            collections: CollectionCache::default(),
             meter: Meter::default(),
             fence: fence::Fence::default(),
             kv,
@@ -147,12 +133,8 @@ impl Transaction {
             write_set: None,
             spare_write_set: None,
             batch: Batch::default(),
-            scans: Mutex::default(),
+            attempt: AttemptState::default(),
             shard_reads: None,
-            is_latched: false,
-            needs_fresh_state: AtomicBool::new(false),
-            has_upkeep: false,
-            skips_read_set: false,
             last_unacked: None,
         }
     }
@@ -243,6 +225,35 @@ impl Transaction {
         if let Some(ns) = self.kv.store.replaced(&self.caller, &self.ns) {
             self.ns = ns;
         }
+    }
+
+    /// Whether writes go to a write set, as they do inside an attempt.
+    #[inline]
+    pub fn has_write_set(&self) -> bool {
+        self.write_set.is_some()
+    }
+
+    /// The writes so far, if there is a write set.
+    #[inline]
+    pub fn write_set(&self) -> Option<&WriteSet> {
+        self.write_set.as_deref()
+    }
+
+    /// Like [`Transaction::write_set`], to add writes.
+    #[inline]
+    pub fn write_set_mut(&mut self) -> Option<&mut WriteSet> {
+        self.write_set.as_deref_mut()
+    }
+
+    /// Makes the transaction read and write through `writes`, outside any attempt.
+    pub fn use_write_set(&mut self, writes: WriteSet) {
+        self.write_set = Some(Box::new(writes));
+    }
+
+    /// Sets the version of the client's last write, or `None` once that write is acknowledged.
+    #[inline]
+    pub fn set_last_unacked(&mut self, version: Option<SeqNo>) {
+        self.last_unacked = version;
     }
 
     /// Stops the command, to be rerun by the executor, unless it is inside a transaction.

@@ -1,5 +1,7 @@
 //! The reads and scans of a cross-shard transaction, which get their data from its [`ShardReads`].
 
+use std::sync::Arc;
+
 use firn_replica::planted::{self, Bug};
 use firn_replica::shard::{Span, results};
 use firn_store::access::Right;
@@ -12,6 +14,17 @@ use super::shard_reads::{KeyScan, Page, ShardReads, span_of_prefix};
 use crate::error::{CommandError, CommandResult};
 
 impl Transaction {
+    /// The source of stored data, if this is a cross-shard transaction.
+    #[inline]
+    pub fn shard_reads(&self) -> Option<&dyn ShardReads> {
+        self.shard_reads.as_deref()
+    }
+
+    /// Makes this a cross-shard transaction, or ends that.
+    pub fn set_shard_reads(&mut self, reads: Option<Arc<dyn ShardReads>>) {
+        self.shard_reads = reads;
+    }
+
     /// Where to read the keys of `ns` from, if this is a cross-shard transaction. `None` for system namespaces, which
     /// are read locally. The namespace of idempotency results is the exception, because it is sharded.
     #[inline]

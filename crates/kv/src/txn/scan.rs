@@ -24,8 +24,7 @@ pub fn scan_range(
     keys_only: bool,
     visit: &mut dyn FnMut(EntryRef<'_>) -> Result<bool, CommandError>,
 ) -> CommandResult {
-    txn.needs_fresh_state
-        .store(true, std::sync::atomic::Ordering::Relaxed);
+    txn.attempt.require_fresh_state();
     if let Some(reads) = txn.shard_reads_of(ns) {
         let scan = KeyScan {
             ns: ns.clone(),
@@ -41,7 +40,7 @@ pub fn scan_range(
     let mut examined = Examined::new(span_of(&bounds), reverse);
     let read_at = write_set.filter(|_| !is_emptied).map(|_| {
         let db = txn.store().engine();
-        txn.scans.lock().begin(&db);
+        txn.attempt.scans().begin(&db);
         db.newest_seqno()
     });
     let mut iter = txn.open_fenced(ns, bounds, |(start, end)| {
@@ -79,7 +78,7 @@ pub fn scan_range(
     }
     // Add the range to the read set even if `visit` has failed, because that error also depends on what was read.
     if let Some(at) = read_at {
-        txn.scans.lock().add(ns.namespace.id(), &examined, at);
+        txn.attempt.scans().add(ns.namespace.id(), &examined, at);
     }
     visited.map(drop)
 }

@@ -70,7 +70,7 @@ impl SnapshotDumper {
 
     /// Makes the reader see these writes on top of its snapshot.
     pub fn with_writes(mut self, writes: WriteSet) -> Self {
-        self.0.write_set = Some(Box::new(writes));
+        self.0.use_write_set(writes);
         self
     }
 

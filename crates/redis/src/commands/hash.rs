@@ -334,7 +334,7 @@ fn write_all(s: &mut Context, key: &[u8], names: bool, values: bool) -> CommandR
         return Ok(());
     };
     let now = s.field_time_ms();
-    let is_in_transaction = s.txn.write_set.is_some();
+    let is_in_transaction = s.txn.has_write_set();
     let must_stop = !is_in_transaction
         && s.deletes_expired_fields()
         && hash.len() <= MAX_FIELDS_READ_IN_TRANSACTION;

@@ -287,7 +287,7 @@ fn is_apart(
     (key, found): (&[u8], &KeyEntry),
     to: &[u8],
 ) -> Result<bool, CommandError> {
-    let Some(reads) = &s.txn.shard_reads else {
+    let Some(reads) = s.txn.shard_reads() else {
         return Ok(false);
     };
     let id = Collection::of(key, found)?.id();
@@ -562,7 +562,7 @@ pub(crate) fn dbsize(s: &mut Context, _: Args<'_>) -> CommandResult {
     };
     let count = if let Some(estimate) = estimate {
         estimate
-    } else if s.txn.write_set.is_none() {
+    } else if !s.txn.has_write_set() {
         s.open_fenced(&ns, all(), |_| {
             Ok(s.kv().exact_count(&ns, &s.first_deadline)?)
         })?

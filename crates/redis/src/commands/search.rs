@@ -273,7 +273,7 @@ pub(crate) fn search(context: &mut Context, args: Args<'_>) -> CommandResult {
         ));
     }
     context.require_blocking_pool()?;
-    *context.txn.needs_fresh_state.get_mut() = true;
+    context.txn.attempt.require_fresh_state();
     let task = Task::new(context, args)?;
     let store = Arc::clone(context.store());
     let (db, namespace) = store.backend.resolve_namespace(&context.ns.namespace)?;

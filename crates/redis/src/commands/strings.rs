@@ -396,7 +396,7 @@ pub(crate) fn mget(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
         s.charge_replies()
     };
-    if s.txn.write_set.is_none() && keys.len() > MAX_NONBLOCKING_KEYS {
+    if !s.txn.has_write_set() && keys.len() > MAX_NONBLOCKING_KEYS {
         s.require_acked()?;
         s.require_blocking_pool()?;
     }

@@ -39,10 +39,7 @@ impl Context {
         if done.is_ok() {
             self.count_indexed_writes();
         }
-        let done = done.and_then(|()| match &mut self.txn.write_set {
-            Some(writes) => Ok(writes.emit(&mut self.txn.batch)?),
-            None => Ok(()),
-        });
+        let done = done.and_then(|()| self.txn.end_step());
         match done {
             Ok(()) => self.release(savepoint),
             Err(_) => self.rollback(savepoint),
@@ -75,11 +72,14 @@ impl Context {
     /// Whether a watched key may have been created and deleted again since `WATCH`. The key was absent then and is
     /// absent now. If the answer is no, adds the condition that the key is not written before the commit.
     pub(crate) fn has_existed(&mut self, watched: &Watched) -> Result<bool, CommandError> {
-        let Some(since) = watched.absent_at.filter(|_| self.txn.shard_reads.is_none()) else {
+        let Some(since) = watched
+            .absent_at
+            .filter(|_| self.txn.shard_reads().is_none())
+        else {
             return Ok(false);
         };
         let db = self.redis.store.engine();
-        self.txn.scans.get_mut().begin(&db);
+        self.txn.attempt.scans().begin(&db);
         let now = db.last_seqno();
         let mut reads = ReadSet::new();
         reads.add_key(watched.ns.namespace.id(), &watched.key, since);
@@ -95,8 +95,8 @@ impl Context {
         }
         let key = Examined::new(Span::of_key(&watched.key), false);
         self.txn
-            .scans
-            .get_mut()
+            .attempt
+            .scans()
             .add(watched.ns.namespace.id(), &key, now);
         Ok(false)
     }

@@ -188,7 +188,7 @@ impl Context {
             }
         }
         command.require_script_permission(self.caller())?;
-        if self.txn.write_set.is_some() {
+        if self.txn.has_write_set() {
             self.check_declared_keys(command, args)?;
         } else {
             self.first_deadline.take();
@@ -215,7 +215,7 @@ impl Context {
         }
         // Outside a transaction, a command that has found expired fields or an overdue key must run again as a
         // transaction. Inside one, the enclosing step deletes the expired fields.
-        let has_expired_fields = self.expired_fields.any() && self.txn.write_set.is_none();
+        let has_expired_fields = self.expired_fields.any() && !self.txn.has_write_set();
         if has_expired_fields || self.has_met_overdue_key() {
             self.expired_fields.forget();
             self.clear_prefetch();

@@ -38,7 +38,7 @@ impl Context {
         value: &[u8],
         expiry: Option<Expiry>,
     ) -> CommandResult {
-        if self.txn.write_set.is_some() {
+        if self.txn.has_write_set() {
             return self.put(key, value, expiry);
         }
         if self.notify_flags & notify::NEW != 0 {
@@ -57,7 +57,7 @@ impl Context {
     /// Like [`Context::event`], for a write that may be plain. The event then belongs to the batch.
     #[inline]
     pub(crate) fn blind_event(&mut self, class: u32, name: &'static str, key: &[u8]) {
-        if self.txn.write_set.is_some() {
+        if self.txn.has_write_set() {
             self.event(class, name, key);
         } else if self.notify_flags & class != 0 {
             self.connection.plain.events.push(Event {
@@ -73,7 +73,7 @@ impl Context {
     /// batch.
     #[inline]
     pub(crate) fn end_blind_write(&mut self) {
-        if self.txn.write_set.is_some() {
+        if self.txn.has_write_set() {
             self.out.ok();
         }
     }
@@ -115,7 +115,7 @@ impl Context {
             self.take_unsynced();
             return;
         }
-        self.txn.last_unacked = Some(ticket.commit().last);
+        self.txn.set_last_unacked(Some(ticket.commit().last));
         if let Some(unsynced) = &mut self.connection.unsynced {
             unsynced.ticket = ticket;
             return;
@@ -130,7 +130,7 @@ impl Context {
     /// Takes the writes that the buffered replies wait for.
     #[inline]
     pub fn take_unsynced(&mut self) -> Option<Unsynced> {
-        self.txn.last_unacked = None;
+        self.txn.set_last_unacked(None);
         self.connection.unsynced.take()
     }
 

@@ -9,7 +9,7 @@ impl Context {
     /// Whether a prefetch may start: no transaction, pending write or prefetched entry is outstanding.
     #[inline]
     pub fn can_prefetch(&self) -> bool {
-        self.txn.write_set.is_none()
+        !self.txn.has_write_set()
             && self.is_acked()
             && self.connection.plain.batch.is_empty()
             && self.connection.prefetched.can_load()

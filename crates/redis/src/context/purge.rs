@@ -45,7 +45,7 @@ impl Context {
         let done = read_or_stop(may_wait, delete);
         self.events.extend(time.map(Event::of_time));
         self.out.bytes.truncate(reply_at);
-        self.txn.has_upkeep = true;
+        self.txn.attempt.record_upkeep();
         done
     }
 

@@ -99,7 +99,7 @@ fn run_jobs(
         txn.begin_job();
         let step = job.step(&mut txn, true);
         job.permit = None;
-        job.context.txn.shard_reads = None;
+        job.context.txn.set_shard_reads(None);
         results.push(match step {
             JobStep::Return if is_slow => return Ok(Attempted::Stopped(Unvalidated(job))),
             JobStep::Return if is_alone => return Ok(Attempted::TooSlow),
@@ -127,7 +127,7 @@ impl Redis {
         for coordinated in requests {
             let job = CommandJob::new(self, &coordinated.caller, &coordinated.request);
             let mut job = Box::new(job);
-            job.context.txn.shard_reads = Some(Arc::clone(&reads));
+            job.context.txn.set_shard_reads(Some(Arc::clone(&reads)));
             job.context.txn.instant.seed = Some(coordinated.seed);
             // Skip the check for overdue keys: the shards that own the keys have already waited for their expiry. A key
             // that expires after it was fetched fails the validation.

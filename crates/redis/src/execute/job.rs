@@ -604,7 +604,9 @@ impl CommandJob {
                 Err(CommandError::Wait(_)) => return JobStep::NeedsDisk,
                 _ => {}
             }
-            *self.context.txn.needs_fresh_state.get_mut() |= answer.is_err();
+            if answer.is_err() {
+                self.context.txn.attempt.require_fresh_state();
+            }
             self.run.answer = Some(answer.map(Some));
             return JobStep::Done;
         }
@@ -664,7 +666,9 @@ impl CommandJob {
             planted::is(Bug::UnvalidatedError) && result.is_err() && self.run.next == 0;
         // An error such as `NOSCRIPT` can depend on state that the read set does not cover, so it needs up-to-date
         // state.
-        *self.context.txn.needs_fresh_state.get_mut() |= result.is_err();
+        if result.is_err() {
+            self.context.txn.attempt.require_fresh_state();
+        }
         let wait = self
             .context
             .take_wait(reply_at)
@@ -718,7 +722,8 @@ impl Job for CommandJob {
                 return self.move_to_pool();
             }
         }
-        self.context.txn.skips_read_set = txn.conflicts > 0 && planted::is(Bug::DroppedCondition);
+        self.context.txn.attempt.skips_read_set =
+            txn.conflicts > 0 && planted::is(Bug::DroppedCondition);
         self.context.expired_fields.upkeep = if self.request.is_stale {
             Upkeep::Skipped
         } else {
@@ -733,7 +738,7 @@ impl Job for CommandJob {
         self.context.adds_data = self.request.batch().is_some();
         let before = self.context.out.bytes.len();
         let step = self.step_in_context(is_first);
-        self.run.has_upkeep |= self.context.txn.has_upkeep;
+        self.run.has_upkeep |= self.context.txn.attempt.has_upkeep();
         self.context.txn.give_back(txn);
         if !self.context.adds_data && txn.batch.len() > earlier_writes {
             txn.removals += txn.batch.len() - earlier_writes;

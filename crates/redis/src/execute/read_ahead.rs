@@ -136,7 +136,7 @@ impl Context {
         command: &Command<R>,
         args: Args<'_>,
     ) -> CommandResult {
-        if self.txn.write_set.is_some() {
+        if self.txn.has_write_set() {
             return self.run_overlapped(run, command, args);
         }
         // Fix the command's time now, so that keys that expire during a long scan do not count as overdue.
@@ -157,7 +157,7 @@ impl Context {
         command: &Command<R>,
         args: Args<'_>,
     ) -> CommandResult {
-        if self.txn.shard_reads.is_none() && has_many_point_reads(command, args) {
+        if self.txn.shard_reads().is_none() && has_many_point_reads(command, args) {
             match self.run_once(run, command, args, false) {
                 Err(CommandError::Wait(Wait::Disk)) => self.read_ahead(iter::once((command, args))),
                 done => return done,

@@ -59,8 +59,7 @@ pub fn release(stored_ms: u64) -> u64 {
 
 fn is_full(s: &Context) -> bool {
     s.txn
-        .write_set
-        .as_ref()
+        .write_set()
         .is_some_and(|writes| writes.bytes > MAX_WRITTEN_BYTES)
 }
 
@@ -123,7 +122,7 @@ fn release_keys(s: &mut Context, from: &[u8]) -> Result<Page, CommandError> {
 }
 
 fn release_fields(s: &mut Context, from: &[u8]) -> Result<Page, CommandError> {
-    *s.txn.needs_fresh_state.get_mut() = true;
+    s.txn.attempt.require_fresh_state();
     let mut page = Page::default();
     for (row, value) in ttl_index::entries(s, HELD, from, MAX_CHANGES + 1)? {
         if page.found == MAX_CHANGES as u64 || is_full(s) {

@@ -222,7 +222,7 @@ fn apply_records(s: &mut Context, batch: &[u8]) -> CommandResult {
 /// In a transaction over shards, fetches the keys of a batch's commands together, instead of one in each round trip.
 /// Leaves all errors in the batch to the code that applies it.
 fn prefetch(s: &Context, batch: &[u8]) -> CommandResult {
-    let (Some(reads), Some(mut records)) = (&s.txn.shard_reads, BatchReader::new(batch)) else {
+    let (Some(reads), Some(mut records)) = (s.txn.shard_reads(), BatchReader::new(batch)) else {
         return Ok(());
     };
     let mut keys = BTreeMap::<&[u8], BTreeSet<Vec<u8>>>::new();

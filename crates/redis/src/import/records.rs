@@ -22,7 +22,7 @@ const SCAN_SUFFIX: &[u8] = b"c";
 
 /// The record of a scan into the selected namespace. Empty if there is none.
 pub(super) fn read_scan(s: &mut Context) -> std::result::Result<Vec<u8>, CommandError> {
-    *s.txn.needs_fresh_state.get_mut() = true;
+    s.txn.attempt.require_fresh_state();
     let Some(hidden) = s.store().system_namespace(NAMESPACE)? else {
         return Ok(Vec::new());
     };
@@ -40,7 +40,7 @@ pub(super) fn write_scan(s: &mut Context, record: &[u8]) -> CommandResult {
     } else {
         PendingWrite::plain(record)
     };
-    let writes = s.txn.write_set.as_mut();
+    let writes = s.txn.write_set_mut();
     let writes = writes.ok_or(CommandError::NeedsTransaction)?;
     writes.insert(&hidden, &key, write);
     Ok(())

@@ -111,13 +111,12 @@ fn load(s: &mut Context, hidden: &ScopedNamespace) -> Result<Stored, CommandErro
 fn emit(s: &mut Context, entry: Option<(&ScopedNamespace, Vec<u8>, Vec<u8>)>) -> CommandResult {
     let writes = s
         .txn
-        .write_set
-        .as_mut()
+        .write_set_mut()
         .ok_or(CommandError::NeedsTransaction)?;
     if let Some((hidden, key, value)) = entry {
         writes.insert(hidden, &key, PendingWrite::plain(&value));
     }
-    Ok(writes.emit(&mut s.txn.batch)?)
+    s.txn.end_step()
 }
 
 /// Appends the pending writes and then `stored` to the batch.
@@ -143,7 +142,7 @@ fn store(s: &mut Context, hidden: &ScopedNamespace, mut stored: Stored) -> Comma
 
 /// The state that the last batch stored. Empty if there was none.
 pub(super) fn read(s: &mut Context) -> Result<Vec<u8>, CommandError> {
-    *s.txn.needs_fresh_state.get_mut() = true;
+    s.txn.attempt.require_fresh_state();
     match s.store().system_namespace(NAMESPACE)? {
         Some(hidden) => Ok(load(s, &hidden)?.state),
         None => Ok(Vec::new()),

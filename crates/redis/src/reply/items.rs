@@ -154,7 +154,7 @@ impl Context {
         scan: impl FnMut(&mut Self, &mut Items) -> CommandResult,
     ) -> CommandResult {
         // A snapshot implies that the client's writes are acknowledged, so the earlier replies may be sent too.
-        let is_final = are_last && self.txn.write_set.is_none() && self.snapshot.is_some();
+        let is_final = are_last && !self.txn.has_write_set() && self.snapshot.is_some();
         let stream = self.out.stream.as_ref().filter(|_| is_final);
         let can_stream = stream.is_some();
         let is_for_earlier_reply = stream.is_some_and(|stream| stream.reply != self.replies);

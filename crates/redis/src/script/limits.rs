@@ -51,7 +51,7 @@ pub(crate) enum Tier {
 
 impl Tier {
     fn of(context: &Context) -> Self {
-        match (context.may_block, context.txn.is_latched) {
+        match (context.may_block, context.txn.attempt.is_latched()) {
             (false, _) => Self::EventLoop,
             (true, true) => Self::Latched,
             (true, false) => Self::Dedicated,

@@ -223,7 +223,7 @@ impl<'a> StoredIndex<'a> {
         } = source;
         let unfinished = source.unfinished.take().map(|Unfinished { keys, writes }| {
             let mut context = reader(redis, db, snapshot, namespace)?;
-            context.txn.write_set = Some(Box::new(writes));
+            context.txn.use_write_set(writes);
             Ok::<_, Error>((keys, RefCell::new(context)))
         });
         Ok(Self {

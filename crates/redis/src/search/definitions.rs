@@ -109,7 +109,7 @@ impl Context {
         let Some(namespace) = self.store().system_namespace(DEFINITIONS)? else {
             return Ok(Arc::default());
         };
-        if self.txn.write_set.is_none() {
+        if !self.txn.has_write_set() {
             let db = self.store().engine();
             return Ok(self.redis().definitions_in(&db, &db.snapshot())?);
         }
@@ -136,8 +136,7 @@ impl Context {
         }
         let writes = self
             .txn
-            .write_set
-            .as_mut()
+            .write_set_mut()
             .ok_or(CommandError::NeedsTransaction)?;
         writes.insert(&namespace, LIST, PendingWrite::plain(&list));
         writes.insert(&namespace, STAMP, PendingWrite::plain(&definitions.stamp));

@@ -29,7 +29,7 @@ impl Context {
     /// Counts the step's indexed keys for backpressure. Call it at the end of each step.
     #[inline]
     pub(crate) fn count_indexed_writes(&self) {
-        if let Some(writes) = &self.txn.write_set
+        if let Some(writes) = self.txn.write_set()
             && self.redis().index_pace.is_on()
         {
             self.count_marks(writes);

@@ -177,11 +177,11 @@ impl Document {
         // Check the format version before any chunk is written.
         txn.require_format_version(Type::Document.format_version())?;
         if text.len() <= MAX_WHOLE_BYTES {
-            let mut value = std::mem::take(&mut txn.metadata_buffer);
+            let mut value = std::mem::take(&mut txn.collections.metadata_buffer);
             value.clear();
             encode_whole(text, &mut value);
             let written = txn.put_as(key, &value, expiry, ValueKind::Content);
-            txn.metadata_buffer = value;
+            txn.collections.metadata_buffer = value;
             return written;
         }
         let has_outline = txn.may_write_outline();

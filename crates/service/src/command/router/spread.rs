@@ -59,10 +59,11 @@ fn run_handler(context: &mut Context, request: &CommandRequest, reads: &Reads) -
         return Ok(());
     };
     context.is_spread = true;
-    let writes = context.txn.write_set.insert(Box::<WriteSet>::default());
+    let mut writes = WriteSet::default();
     for (key, found) in reads {
         writes.record_read(&context.txn.ns, key, found);
     }
+    context.txn.use_write_set(writes);
     context.run_step(|context| context.run(command.run, command, args))
 }
 
