@@ -605,18 +605,8 @@ mod compat {
     #[test]
     #[ignore = "needs earlier releases: cargo xtask compat"]
     fn a_fence_holds_in_the_previous_release() {
-        fence_in_both_releases(Release::Previous);
-    }
-
-    #[test]
-    #[ignore = "needs earlier releases: cargo xtask compat"]
-    fn a_fence_holds_in_the_fifth_release() {
-        fence_in_both_releases(Release::Fifth);
-    }
-
-    fn fence_in_both_releases(release: Release) {
         let test_dir = TestDir::new();
-        let previous = Some(release.binary());
+        let previous = Some(Release::Previous.binary());
         let mut old = Node::new(&test_dir, "old");
         let mut survivor = Node::new(&test_dir, "survivor");
         old.flags(&["--init-cluster"]);

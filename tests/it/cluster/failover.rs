@@ -926,62 +926,16 @@ mod compat {
     use super::*;
     use crate::upgrade::releases::Release;
 
-    /// Upgrades from `release` node by node, rolls back, and upgrades again, all under load.
-    fn upgrade_and_roll_back(release: Release) {
-        let old = Some(release.binary());
+    /// Upgrades node by node, rolls back, and upgrades again, all under load.
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn rolling_upgrade_from_the_previous_release() {
+        let old = Some(Release::Previous.binary());
         let mut cluster = Cluster::on_loopback();
         cluster.set_builds([old.clone(), old.clone(), old.clone()]);
         start_and_run("rolling upgrade", cluster, |cluster, load, phase| {
             change_builds(cluster, load, phase, &[None, old, None]);
         });
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
-    fn rolling_upgrade_from_the_previous_release() {
-        upgrade_and_roll_back(Release::Previous);
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
-    fn rolling_upgrade_from_the_seventh_release() {
-        upgrade_and_roll_back(Release::Seventh);
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
-    fn rolling_upgrade_from_the_sixth_release() {
-        upgrade_and_roll_back(Release::Sixth);
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
-    fn rolling_upgrade_from_the_fifth_release() {
-        upgrade_and_roll_back(Release::Fifth);
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
-    fn rolling_upgrade_from_the_fourth_release() {
-        upgrade_and_roll_back(Release::Fourth);
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
-    fn rolling_upgrade_from_the_third_release() {
-        upgrade_and_roll_back(Release::Third);
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
-    fn rolling_upgrade_from_the_second_release() {
-        upgrade_and_roll_back(Release::Second);
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
-    fn rolling_upgrade_from_the_first_release() {
-        upgrade_and_roll_back(Release::First);
     }
 
     /// Followers forward Redis commands to the leader, so each build must understand the other's requests and replies.

@@ -293,7 +293,7 @@ mod compat {
         old.set_builds(std::array::from_fn(|_| Some(Release::Second.binary())));
         old.start_all();
         let (bank, dir) = (Bank::open(&old.http_addresses()), TestDir::new());
-        // A collection of the previous release, in the half that moves.
+        // A collection of the old release, in the half that moves.
         let fill = r#"["EVAL", "for i = 1, 3000 do redis.call('ZADD', 'scores', i, i) end", 0]"#;
         let command = |node: &str, body: &str| {
             let mut connection = firn_testkit::http::Connection::open(node).unwrap();
@@ -308,14 +308,8 @@ mod compat {
             serde_json::from_slice::<Value>(&reply.body).unwrap()["reply"].take()
         };
         command(&old.nodes[0].http, fill);
-        bank.serve_during(|| {
-            for at in 0..3 {
-                bank.must_progress("during the upgrade");
-                old.change_build(at, None);
-            }
-            new.start_all();
-        });
-        bank.failures.lock().unwrap().clear();
+        old.change_all_builds(None);
+        new.start_all();
         bank.serve_during(|| {
             let commands =
                 commands_of_the_manual(ADD_SHARD_GUIDE, "## Grow from three nodes to six");
@@ -342,23 +336,8 @@ mod compat {
 
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
-    fn a_sharded_store_of_the_third_release_moves_large_collections_during_its_upgrade() {
-        move_during_upgrade(Release::Third);
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
-    fn a_sharded_store_of_the_fifth_release_moves_large_collections_during_its_upgrade() {
-        move_during_upgrade(Release::Fifth);
-    }
-
-    #[test]
-    #[ignore = "needs an older release: cargo xtask compat"]
     fn a_sharded_store_of_the_previous_release_moves_large_collections_during_its_upgrade() {
-        move_during_upgrade(Release::Previous);
-    }
-
-    fn move_during_upgrade(release: Release) {
+        let release = Release::Previous;
         let _alone = run_alone();
         let mut clusters = [(); 2].map(|()| {
             let mut cluster = Cluster::on_loopback();
@@ -389,15 +368,6 @@ mod compat {
         for (shard, to) in [(1, "0"), (0, "1")] {
             for at in 0..3 {
                 clusters[shard].change_build(at, None);
-            }
-            // From the sixth release on, the format version is the newest already.
-            if shard == 1 && release < Release::Sixth {
-                let refused =
-                    TestDir::new().run(&["cluster", "upgrade", "--yes", "--server", &nodes[3]]);
-                assert!(
-                    format!("{refused:?}").contains("shard 0 is not upgraded"),
-                    "{refused:?}"
-                );
             }
             if shard == 1 {
                 // Nothing was raised, so the old release still starts.

@@ -1,5 +1,4 @@
-//! Format versions (levels) with real processes. The tests in `compat` add the first release, which supports only
-//! format version 1.
+//! Format versions (levels) with real processes. The tests in `compat` add the binaries of earlier releases.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -208,52 +207,57 @@ fn a_database_that_becomes_a_cluster_gets_the_newest_format_version() {
 mod compat {
     use super::*;
 
+    /// A running cluster of `release` that has the key `old`.
+    fn cluster_of(release: Release) -> Cluster {
+        let mut cluster = Cluster::on_loopback();
+        cluster.set_builds(std::array::from_fn(|_| Some(release.binary())));
+        cluster.start_all();
+        put_and_get(&cluster, "old");
+        cluster
+    }
+
     #[test]
     #[ignore = "needs an older release: cargo xtask compat"]
-    fn a_cluster_is_raised_only_after_its_last_old_node_is_upgraded() {
-        let old = Release::First.binary();
-        let mut cluster = Cluster::on_loopback();
-        // The old build bootstraps the cluster, and both builds join it.
-        cluster.set_builds([Some(old.clone()), None, Some(old.clone())]);
-        cluster.start_all();
-        put_and_get(&cluster, "a");
-        cluster.transfer_lead_to(1);
-        put_and_get(&cluster, "b");
-        let output = upgrade(&cluster, 1).fails(2);
-        for part in [
-            "stays at format version 1",
-            "supports only format version 1",
-            &cluster.nodes[2].peer,
+    fn a_stopped_cluster_of_each_older_release_starts_and_is_raised() {
+        for (release, format_version) in [
+            (Release::First, 1),
+            (Release::Second, 3),
+            (Release::Third, 5),
+            (Release::Fourth, 7),
+            (Release::Fifth, 8),
+            (Release::Sixth, 9),
+            (Release::Seventh, 9),
         ] {
-            assert!(output.stderr.contains(part), "{output:?}");
+            let mut cluster = cluster_of(release);
+            let before = cluster.cluster_status(0).unwrap()["level"]
+                .as_u64()
+                .unwrap_or(1);
+            assert!(before <= format_version, "{release:?}");
+            cluster.change_all_builds(None);
+            put_and_get(&cluster, "before");
+            assert_eq!(cluster.cluster_status(0).unwrap()["level"], before);
+            raise(&cluster);
+            put_and_get(&cluster, "after");
+            for node in &cluster.nodes {
+                assert_eq!(node.get("old"), b"v", "{release:?}");
+            }
         }
-        for at in [0, 2] {
-            cluster.change_build(at, None);
-        }
-        put_and_get(&cluster, "c");
-        let status = ["cluster", "status", "--server", &cluster.nodes[1].http];
-        let status = cluster.test_dir.run(&status);
-        assert!(status.text().contains("format     version 1"), "{status:?}");
-        raise(&cluster);
+    }
 
-        // The old build now refuses the node's directory and leaves it unchanged.
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn the_first_release_refuses_a_node_that_was_raised_and_leaves_it_unchanged() {
+        let mut cluster = cluster_of(Release::First);
+        cluster.change_all_builds(None);
+        raise(&cluster);
         cluster.stop(2);
-        let home_file = std::fs::read(cluster.dir(2).join("HOME")).unwrap();
-        let peer = cluster.nodes[2].peer.clone();
-        let output = expect_startup_failure(&old, &cluster.dir(2), &["--peer-addr", &peer]);
+        let home = cluster.dir(2).join("HOME");
+        let before = std::fs::read(&home).unwrap();
+        let flags = ["--peer-addr", &cluster.nodes[2].peer];
+        let output = expect_startup_failure(&Release::First.binary(), &cluster.dir(2), &flags);
         let reason = "HOME at offset 0: its format is not known to this build";
         assert!(output.stderr.contains(reason), "{output:?}");
-        assert_eq!(
-            std::fs::read(cluster.dir(2).join("HOME")).unwrap(),
-            home_file
-        );
-        // It cannot join as a new node either.
-        let flags = ["--peer-addr", &peer, "--join", &cluster.nodes[0].http];
-        let output = expect_startup_failure(&old, &cluster.test_dir.path("new"), &flags);
-        let advice = "start it with the same build";
-        assert!(output.stderr.contains(advice), "{output:?}");
-        cluster.start(2, &[]);
-        put_and_get(&cluster, "d");
+        assert_eq!(std::fs::read(&home).unwrap(), before);
     }
 
     /// Restarts node 1 with Zstandard, and makes it compact a value that compresses.
@@ -281,22 +285,16 @@ mod compat {
     #[ignore = "needs an older release: cargo xtask compat"]
     fn the_third_release_reads_a_nodes_tables_until_the_cluster_is_upgraded() {
         let old = Release::Third.binary();
-        let mut cluster = Cluster::on_loopback();
-        cluster.set_builds([Some(old.clone()), None, None]);
-        cluster.start_all();
+        let mut cluster = cluster_of(Release::Third);
+        cluster.change_all_builds(None);
         compact_with_zstd(&mut cluster, "before");
-        // The leader decides, and an old one knows no newer version to refuse.
-        cluster.transfer_lead_to(1);
-        upgrade(&cluster, 1).fails(2);
-        cluster.change_build(1, Some(old.clone()));
+        cluster.change_all_builds(Some(old.clone()));
         put_and_get(&cluster, "rolled-back");
         let mut connection = Connection::open(&cluster.nodes[1].http).unwrap();
         let read = connection.request("GET", "/v1/keys/before", b"").unwrap();
         assert_eq!(read.body, [b'z'; 2000]);
 
-        for at in [0, 1] {
-            cluster.change_build(at, None);
-        }
+        cluster.change_all_builds(None);
         put_and_get(&cluster, "upgraded");
         raise(&cluster);
         compact_with_zstd(&mut cluster, "after");

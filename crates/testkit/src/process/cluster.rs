@@ -140,6 +140,18 @@ impl Cluster {
         self.wait_until_all_ready();
     }
 
+    /// Stops all nodes, and then starts them with another build.
+    pub fn change_all_builds(&mut self, build: Option<PathBuf>) {
+        for at in 0..NODES {
+            self.stop(at);
+        }
+        for at in 0..NODES {
+            self.nodes[at].build.clone_from(&build);
+            self.start(at, &[]);
+        }
+        self.wait_until_all_ready();
+    }
+
     /// Transfers leadership to a node.
     pub fn transfer_lead_to(&self, at: usize) {
         until(&format!("node {at} is not the leader"), || {

@@ -403,6 +403,7 @@ fn check(release: Release, archive: &Path) {
             test_dir.run(&["verify", "--data-dir", name]).ok();
         }
     }
+    raise_node(release, &test_dir, admin);
     let server = start(None, &test_dir.path("checkpoint"), &[]);
     let mut client = Client::new(&server, None);
     FLUSHED.check(&mut client, release);
@@ -417,6 +418,27 @@ fn check(release: Release, archive: &Path) {
     if release >= Release::Sixth {
         large_values::check(release, &test_dir);
     }
+}
+
+/// Raises the stopped one-node cluster to the newest format version, and checks its contents after a restart.
+fn raise_node(release: Release, test_dir: &TestDir, admin: Option<(&'static str, &'static str)>) {
+    let server = start(None, &test_dir.path("node"), &[]);
+    // This write waits until the node leads.
+    Client::new(&server, admin).ok("PUT", "/v1/keys/new", b"value");
+    let mut args = vec!["cluster", "upgrade", "--yes", "--server", &server.address];
+    if let Some((name, password)) = admin {
+        fs::write(test_dir.path("password"), password).unwrap();
+        args.extend(["--user", name, "--password-file", "password"]);
+    }
+    test_dir.run(&args).ok();
+    server.kill();
+
+    let server = start(None, &test_dir.path("node"), &[]);
+    let mut client = Client::new(&server, admin);
+    FLUSHED.check_keys(&mut client, release);
+    LOGGED.check_keys(&mut client, release);
+    let status: Value = serde_json::from_slice(&client.ok("GET", "/v1/cluster", b"")).unwrap();
+    assert_eq!(status["level"], firn_engine::formats::NEWEST);
 }
 
 fn fixture(release: Release) -> PathBuf {
