@@ -20,8 +20,9 @@ use firn_replica::transport::Class;
 use firn_replica::{NodeId, formats};
 
 const MAGIC: &[u8; 8] = b"FIRNPEER";
-/// The oldest protocol version that this build supports. A cluster upgrade raises the effective minimum.
-pub const MIN_VERSION: u16 = formats::OLDEST;
+/// The oldest protocol version that this build accepts. A hello may offer older ones, so that an older node answers
+/// with its own version, and can be refused by its release.
+pub const MIN_VERSION: u16 = formats::RECEIPTS;
 /// The newest protocol version that this build supports, which equals its newest format version.
 pub const MAX_VERSION: u16 = formats::NEWEST;
 /// Maximum body length of a handshake frame.
@@ -31,6 +32,28 @@ const MAX_TEXT_BYTES: usize = 1024;
 pub(crate) const SHARD_CLASS_CODE: u8 = 5;
 /// The first protocol version that has the class `shard`.
 pub(crate) const MIN_SHARD_VERSION: u16 = formats::SHARDED;
+
+/// The text that refuses `node` because it runs `release`, which is older than 0.1.5.
+pub fn outdated_text(node: &str, release: &str) -> String {
+    format!(
+        "{node} runs release {release}, but the new release works only beside 0.1.5 or later: upgrade every node to \
+         0.1.5 first, or stop the whole cluster and start all nodes with the new release"
+    )
+}
+
+/// Checks the newest protocol version that `node` supports against [`MIN_VERSION`].
+///
+/// # Errors
+/// The version is older. The text names the node's release and the step to take.
+pub fn check_release(node: &str, version: u16) -> Result<(), String> {
+    let release = match version {
+        MIN_VERSION.. => return Ok(()),
+        formats::DOCUMENTS => "0.1.2",
+        formats::INCREMENTAL => "0.1.1",
+        _ => "0.1.0",
+    };
+    Err(outdated_text(node, release))
+}
 
 /// Identifies a cluster. Chosen at bootstrap and shared by all its nodes. Nodes with different cluster IDs refuse each
 /// other's connections.
@@ -286,6 +309,8 @@ impl Hello {
     /// # Errors
     /// There is no common version.
     pub fn negotiate_version(&self, min_version: u16) -> Result<u16, Refusal> {
+        check_release(&format!("node {}", self.from), self.max)
+            .map_err(|text| Refusal::new(Reason::Version, text))?;
         let version = self.max.min(MAX_VERSION);
         if version >= self.min.max(min_version) {
             return Ok(version);
@@ -403,18 +428,32 @@ mod tests {
             }
             .negotiate_version(min_version)
         };
-        assert_eq!(negotiate(1, 1, 1), Ok(1));
+        assert_eq!(negotiate(1, 1, 9), Ok(9));
         assert_eq!(negotiate(1, 0, 99), Ok(9));
-        assert_eq!(negotiate(2, 1, 2), Ok(2));
+        assert_eq!(negotiate(9, 1, 9), Ok(9));
         let error = negotiate(1, 98, 99).unwrap_err();
         assert_eq!(error.reason, Reason::Version);
         assert!(error.text.contains("98 to 99"), "{error}");
         assert!(negotiate(1, 0, 0).is_err());
-        let error = negotiate(2, 1, 1).unwrap_err();
+        let error = negotiate(10, 1, 9).unwrap_err();
         assert!(
-            error.text.contains("format version 2: start node 1"),
+            error.text.contains("format version 10: start node 1"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn an_older_release_is_refused_by_name_with_the_step_to_take() {
+        for (max, release) in [(1, "0.1.0"), (5, "0.1.0"), (7, "0.1.1"), (8, "0.1.2")] {
+            let refusal = Hello { max, ..hello() }.negotiate_version(1).unwrap_err();
+            assert_eq!(refusal.reason, Reason::Version);
+            let text = refusal.text;
+            assert!(
+                text.starts_with(&format!("node 1 runs release {release},")),
+                "{text}"
+            );
+            assert!(text.contains("upgrade every node to 0.1.5 first"), "{text}");
+        }
     }
 
     #[test]

@@ -56,7 +56,7 @@ use crate::accept::{AcceptBackoff, PendingConnections};
 use crate::callers::{self, Callers};
 use crate::frame::{Frame, Kind};
 use crate::handshake::{
-    Hello, MIN_SHARD_VERSION, Reason, Refusal, SHARD_CLASS_CODE, Welcome, class_code,
+    Hello, MIN_SHARD_VERSION, Reason, Refusal, SHARD_CLASS_CODE, Welcome, check_release, class_code,
 };
 use crate::incarnations::Incarnations;
 use crate::options::{ALPN, ClassLimits, PeerOptions};
@@ -334,13 +334,15 @@ impl Acceptor {
     }
 
     fn admit_shard(self: &Arc<Self>, hello: Hello) -> Result<Admitted, Refusal> {
+        let (shard, node) = shard_link::split(hello.from);
+        check_release(&format!("node {node} of shard {shard}"), hello.max)
+            .map_err(|text| Refusal::new(Reason::Version, text))?;
         let version = hello.negotiate_version(MIN_SHARD_VERSION)?;
         let Some(handler) = self.shard_handler.lock().clone() else {
             let text = "this node is starting or stopping, and takes no calls from shards";
             return Err(Refusal::new(Reason::Busy, text));
         };
         let identity = shard_link::check_hello(&hello, self.options.node, handler.identity())?;
-        let (shard, node) = shard_link::split(hello.from);
         let caller = Caller::Shard {
             shard,
             node,
@@ -374,6 +376,9 @@ impl Acceptor {
         if hello.to != options.node {
             let text = format!("this is node {}, not node {}", options.node, hello.to);
             return Err(Refusal::new(Reason::Node, text));
+        }
+        if let Some(text) = self.versions.refusal_of(hello.from) {
+            return Err(Refusal::new(Reason::Version, text));
         }
         if hello.from == options.node && hello.incarnation != options.incarnation {
             let text = format!(
@@ -473,6 +478,9 @@ impl Acceptor {
             close_reason = poll_fn(|cx| serving.poll(cx)) => close_reason,
             () = slot.close_signal.notified() => {
                 WireError::Protocol("replaced by a newer connection from the same node".into())
+            }
+            () = self.versions.wait_until_outdated(node), if shard.is_none() => {
+                WireError::Protocol("the node runs an outdated release".into())
             }
             _ = closed.wait_for(|closed| *closed) => {
                 WireError::Protocol("this node is shutting down".into())

@@ -46,7 +46,8 @@ use tracing::Level;
 use crate::address_book::{AddressBook, PeerAddress};
 use crate::frame::{Frame, Kind, MAX_BODY_BYTES};
 use crate::handshake::{
-    Hello, MAX_VERSION, MIN_SHARD_VERSION, Reason, Refusal, SHARD_CLASS_CODE, Welcome, class_code,
+    Hello, MAX_VERSION, MIN_SHARD_VERSION, Reason, Refusal, SHARD_CLASS_CODE, Welcome,
+    check_release, class_code,
 };
 use crate::incarnations::Incarnations;
 use crate::options::{ALPN, PeerOptions};
@@ -610,9 +611,6 @@ impl ChannelPool {
                     "the peer refused the connection: {refusal}; upgrade the older of the two \
                      nodes"
                 ),
-                Some(refusal) if refusal.reason == Reason::Malformed && self.shards.is_some() => {
-                    "the peer runs a build without shards: upgrade it".into()
-                }
                 Some(refusal) if refusal.reason == Reason::Replaced => {
                     let finding = format!("the node at {} says that {refusal}", target.address);
                     *self.replacement.lock() = Some(finding.clone());
@@ -623,6 +621,13 @@ impl ChannelPool {
             }),
             Kind::Welcome => {
                 let welcome = Welcome::decode(&frame.body).ok_or("malformed welcome frame")?;
+                check_release(&format!("the node at {}", target.address), welcome.version)?;
+                // Pings use the urgent class. They go on, to find out when the node has been upgraded.
+                if hello.class != Class::Urgent
+                    && let Some(refusal) = self.versions.refusal_of(welcome.node)
+                {
+                    return Err(refusal);
+                }
                 if self.shards.is_some() {
                     return shard_link::check_welcome(hello, &welcome).map(|()| welcome);
                 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_io::Env;
 use firn_replica::NodeId;
+use firn_replica::message::Request;
 use firn_replica::shard::types::{Identity, ShardId, StoreId};
 use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
 use parking_lot::Mutex;
@@ -125,6 +126,12 @@ impl Peers {
         *self.voting.lock() = voting;
     }
 
+    /// Sets the members that run an outdated release, each with the text of its refusal. Their connections are refused,
+    /// and all calls to them fail except pings.
+    pub fn set_outdated(&self, nodes: BTreeMap<NodeId, String>) {
+        self.versions.set_outdated(nodes);
+    }
+
     /// Wraps `handler`, so that it gets only the requests for votes that [`Peers::set_voting`] allows.
     pub fn gate(&self, handler: Arc<dyn Handler>) -> Arc<dyn Handler> {
         Arc::new(GatedHandler {
@@ -220,6 +227,12 @@ impl Transport for Peers {
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         if !self.voting.lock().passes(to.id, class, &request) {
             let error = TransportError::Unreachable(ABSTAINS.into());
+            return Box::pin(std::future::ready(Err(error)));
+        }
+        if let Some(refusal) = self.versions.refusal_of(to.id)
+            && request != Request::Ping.encode()
+        {
+            let error = TransportError::Unreachable(refusal);
             return Box::pin(std::future::ready(Err(error)));
         }
         self.channels.call(to, class, request, timeout)

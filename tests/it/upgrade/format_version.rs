@@ -205,6 +205,8 @@ fn a_database_that_becomes_a_cluster_gets_the_newest_format_version() {
 }
 
 mod compat {
+    use firn_testkit::process::Node;
+
     use super::*;
 
     /// A running cluster of `release` that has the key `old`.
@@ -258,6 +260,79 @@ mod compat {
         let reason = "HOME at offset 0: its format is not known to this build";
         assert!(output.stderr.contains(reason), "{output:?}");
         assert_eq!(std::fs::read(&home).unwrap(), before);
+    }
+
+    const STEP: &str = "upgrade every node to 0.1.5 first";
+
+    /// Restarts one node of a cluster of `release` with this build. Both sides must log the refusal.
+    fn refuses_members_of(release: Release, name: &str) {
+        let mut cluster = Cluster::on_loopback();
+        for node in &mut cluster.nodes {
+            node.build = Some(release.binary());
+            // An old node logs the refusal at this level.
+            node.flags(&["--log-level=info"]);
+        }
+        cluster.start_all();
+        cluster.stop(2);
+        cluster.nodes[2].build = None;
+        cluster.start(2, &[]);
+        for node in &cluster.nodes {
+            node.wait_for_log_text(&format!("runs release {name}"));
+            node.wait_for_log_text(STEP);
+        }
+        until("the new node stays ready", || {
+            let reply = cluster.nodes[2].try_request("GET", "/readyz", b"")?;
+            (reply.status != 200).then_some(())
+        });
+        // The old nodes still have a quorum, and the advice works.
+        cluster.nodes[0].put("refused", b"v");
+        cluster.change_all_builds(None);
+        assert_eq!(cluster.nodes[2].get("refused"), b"v");
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn members_of_the_fifth_release_are_refused() {
+        refuses_members_of(Release::Fifth, "0.1.2");
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn members_of_the_seventh_release_are_refused() {
+        refuses_members_of(Release::Seventh, "0.1.4");
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn a_new_node_of_the_seventh_release_gets_no_vote() {
+        let test_dir = TestDir::new();
+        let mut first = Node::new(&test_dir, "first");
+        first.start_listening(&["--init-cluster"]);
+        first.wait_until_ready();
+        let mut old = Node::new(&test_dir, "old");
+        old.build = Some(Release::Seventh.binary());
+        old.flags(&["--join", &first.http]);
+        old.start();
+        first.wait_for_log_text("runs release 0.1.4");
+        old.wait_for_log_text(STEP);
+        old.kill();
+        first.put("alone", b"v");
+    }
+
+    #[test]
+    #[ignore = "needs an older release: cargo xtask compat"]
+    fn a_node_of_the_first_release_cannot_join() {
+        let mut cluster = Cluster::on_loopback();
+        cluster.start_all();
+        let flags = [
+            "--peer-addr",
+            &free_address(),
+            "--join",
+            &cluster.nodes[0].http,
+        ];
+        let dir = cluster.test_dir.path("new");
+        let output = expect_startup_failure(&Release::First.binary(), &dir, &flags);
+        assert!(output.stderr.contains(STEP), "{output:?}");
     }
 
     /// Restarts node 1 with Zstandard, and makes it compact a value that compresses.

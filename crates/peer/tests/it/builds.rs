@@ -1,31 +1,30 @@
 //! Version negotiation between different builds.
 
+use std::collections::BTreeMap;
+
 use firn_peer::frame::Kind;
-use firn_peer::handshake::{Hello, MAX_VERSION, Welcome};
+use firn_peer::handshake::{Hello, MAX_VERSION, Refusal};
+use firn_replica::message::Request;
 use firn_replica::transport::{Class, Transport as _};
 
-use crate::common::{TestPeer, echo, options, peer, unreachable_reason};
+use crate::common::{LONG_TIMEOUT, TestPeer, echo, options, peer, unreachable_reason};
 use crate::hostile::{framed, hello, send_and_read};
 
-/// After a node changes its build, the next handshake updates the negotiated version on both sides.
 #[tokio::test]
-async fn two_builds_negotiate_their_common_version() {
+async fn a_node_of_an_older_release_is_refused_until_it_is_upgraded() {
     let server = TestPeer::new(options(2));
     let (address, _) = server.serve("127.0.0.1:0", echo()).await;
     assert_eq!(server.peers.negotiated_version(1), None);
     let old = Hello {
-        max: 1,
+        max: 8,
         class: Class::Bulk,
         ..hello()
     };
     let sent = framed(Kind::Hello, 0, 0, old.encode());
-    // Send the hello twice so that the server closes the connection.
-    let frames = send_and_read(&address, &sent.repeat(2)).await;
-    let welcome = Welcome::decode(&frames[0].body).unwrap();
-    assert_eq!(
-        (welcome.version, server.peers.negotiated_version(1)),
-        (1, Some(1))
-    );
+    let frames = send_and_read(&address, &sent).await;
+    let text = Refusal::decode(&frames[0].body).unwrap().text;
+    assert!(text.starts_with("node 1 runs release 0.1.2"), "{text}");
+    assert_eq!(server.peers.negotiated_version(1), None);
     let client = TestPeer::new(options(1));
     client
         .call_peer(&peer(2, &address), Class::Log, b"x")
@@ -38,6 +37,38 @@ async fn two_builds_negotiate_their_common_version() {
         ),
         (Some(MAX_VERSION), Some(MAX_VERSION))
     );
+}
+
+#[tokio::test]
+async fn an_outdated_node_gets_only_pings_and_is_told_why() {
+    let (new, old) = (TestPeer::new(options(1)), TestPeer::new(options(2)));
+    let (new_address, _) = new.serve("127.0.0.1:0", echo()).await;
+    let (old_address, _) = old.serve("127.0.0.1:0", echo()).await;
+    let (to_new, to_old) = (peer(1, &new_address), peer(2, &old_address));
+    old.call_peer(&to_new, Class::Log, b"x").await.unwrap();
+
+    new.peers
+        .set_outdated(BTreeMap::from([(2, "too old".to_owned())]));
+    let refused = unreachable_reason(new.call_peer(&to_old, Class::Log, b"x").await);
+    assert_eq!(refused, "too old");
+    let ping = Request::Ping.encode().into();
+    let answer = new.peers.call(&to_old, Class::Urgent, ping, LONG_TIMEOUT);
+    answer.await.unwrap();
+    // The open connection closes, and the next one is refused.
+    let is_refused = async || {
+        let result = old.call_peer(&to_new, Class::Log, b"x").await;
+        result.is_err_and(|error| error.to_string().contains("too old"))
+    };
+    let refusal = async {
+        while !is_refused().await {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(LONG_TIMEOUT, refusal).await.unwrap();
+
+    new.peers.set_outdated(BTreeMap::new());
+    new.call_peer(&to_old, Class::Log, b"x").await.unwrap();
+    old.call_peer(&to_new, Class::Urgent, b"x").await.unwrap();
 }
 
 /// After a cluster upgrade, a request may carry a log entry on which an older build would halt.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use firn_peer::frame::{self, Decoded, Frame, Kind};
-use firn_peer::handshake::{Hello, Refusal, Welcome};
+use firn_peer::handshake::{Hello, MAX_VERSION, Refusal, Welcome};
 use firn_peer::{ClassLimits, ClusterId, PeerOptions};
 use firn_replica::transport::{Class, Transport as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -15,7 +15,7 @@ use crate::common::{CLUSTER, LONG_TIMEOUT, TestPeer, echo, options, peer, unreac
 pub(crate) fn hello() -> Hello {
     Hello {
         min: 1,
-        max: 1,
+        max: MAX_VERSION,
         class: Class::Log,
         cluster: CLUSTER,
         from: 1,
@@ -243,7 +243,7 @@ async fn a_peer_that_fell_silent_is_noticed() {
             let mut bytes = [0; 1000];
             let _ = stream.read(&mut bytes).await.unwrap();
             let welcome = Welcome {
-                version: 1,
+                version: MAX_VERSION,
                 cluster: CLUSTER,
                 node: 2,
                 incarnation: 102,

@@ -1,8 +1,8 @@
 //! Chooses and raises the format version (see [`firn_replica::formats`]) of a cluster, and of all shards together.
 
 use firn_api::code::Code;
-use firn_api::http::FORMAT_VERSION_HEADER;
 use firn_engine::SeqNo;
+use firn_peer::handshake::check_release;
 use firn_replica::{Replicator, formats};
 use firn_service::Core;
 use firn_service::error::{Error, Result};
@@ -73,17 +73,16 @@ impl Cluster {
     /// Checks that a joining node, which supports format versions up to `max_version`, supports the cluster's version.
     ///
     /// # Errors
-    /// The cluster uses a newer format version.
+    /// The node runs a release up to 0.1.2, or the cluster uses a newer format version.
     pub fn check_joiner_version(&self, max_version: u16) -> Result<()> {
+        check_release("the new node", max_version).map_err(Error::invalid)?;
         let version = self.node.format_version();
         if max_version >= version {
             return Ok(());
         }
         Err(Error::invalid(format!(
             "the cluster uses format version {version}, but the new node supports only up to {max_version}: start it \
-             with the same build as the other nodes (a request without the header {FORMAT_VERSION_HEADER} implies \
-             version {})",
-            formats::OLDEST
+             with the same build as the other nodes"
         )))
     }
 }

@@ -6,13 +6,15 @@
 //! *dead* after [`DEAD_AFTER`]. Only live voters count toward the failures that the cluster tolerates.
 //!
 //! A member is of use to the cluster only if the leader reaches it. So the leader includes its view in its replies, and
-//! a node adopts that view while it is fresh. Otherwise, and if the leader runs a release that refuses pings, a node
-//! reports what it observes itself.
+//! a node adopts that view while it is fresh. Otherwise a node reports what it observes itself.
 //!
 //! Raft does not notice one kind of *asymmetric partition*. A leader behind a firewall that rejects incoming
 //! connections still sends heartbeats, so nobody campaigns, but no follower can forward a request to it. So each reply
 //! also lists the members that the node has failed to ping. A leader hands over once a quorum of voters that reach each
 //! other keeps listing it. Without such a quorum it stays, because no successor would do better.
+//!
+//! A reply also names the member's release. A member with one of the [`OUTDATED_RELEASES`] is refused for as long as it
+//! answers so. The refusal ends with the first ping that fails, because the member may return with another release.
 //!
 //! A reply is a [`Report`] in JSON. Different releases exchange it: new fields need a default.
 
@@ -22,6 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::status::{ClusterHealth, ClusterState, DiskSpace, MemberHealth, MemberState};
 use firn_cluster::progress::Progress;
+use firn_peer::handshake::outdated_text;
 use firn_replica::tasks::join_all;
 use firn_replica::transport::Peer;
 use firn_replica::{Node, NodeId, Replicator as _, Status};
@@ -42,14 +45,22 @@ pub(super) const SLOW_DISK: &str = "its disk ";
 /// The prefix of a node's `unready_reason` if its disk has stalled.
 const STALLED_DISK: &str = "its disk has stalled";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The releases before 0.1.5 that pass the peer handshake, because they have the same protocol version.
+const OUTDATED_RELEASES: [&str; 2] = ["0.1.3", "0.1.4"];
 
-/// Parses a member's log progress from its reply to a ping. Empty if the member runs an earlier release.
+/// Parses a member's log progress from its reply to a ping. Empty if the member has not published a report yet.
 pub(super) fn progress_in(reply: &[u8]) -> Progress {
     let report: Report = serde_json::from_slice(reply).unwrap_or_default();
     report.progress
 }
 
-/// What a node says about itself. All fields are empty for a release that refuses pings.
+/// Why the member `id` is refused, if its reply to a ping names an outdated release.
+pub(super) fn refusal_for(id: NodeId, reply: &[u8]) -> Option<String> {
+    let report: Report = serde_json::from_slice(reply).ok()?;
+    report.refusal(id)
+}
+
+/// What a node says about itself. All fields are empty until its first round.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Report {
@@ -70,6 +81,12 @@ struct Report {
 }
 
 impl Report {
+    fn refusal(&self, id: NodeId) -> Option<String> {
+        let release = self.version.as_deref()?;
+        let is_outdated = OUTDATED_RELEASES.contains(&release);
+        is_outdated.then(|| outdated_text(&format!("node {id}"), release))
+    }
+
     fn publish(&self, node: &Node) {
         // Serializing a plain struct cannot fail.
         node.set_ping_reply(serde_json::to_vec(self).unwrap_or_default().into());
@@ -87,6 +104,8 @@ struct Observation {
     reported_at: Instant,
     /// In how many replies in a row the member has said that it does not reach this node.
     complaints: u32,
+    /// Why the member is refused, if it has answered the last ping with an outdated release.
+    refusal: Option<String>,
 }
 
 impl Observation {
@@ -153,6 +172,14 @@ impl MemberMonitor {
         let observations = self.observations.lock();
         let all = observations.iter();
         all.map(|(id, seen)| (*id, seen.report.progress.clone()))
+            .collect()
+    }
+
+    /// The members that are refused for their release, each with the reason.
+    pub(super) fn outdated(&self) -> BTreeMap<NodeId, String> {
+        let observations = self.observations.lock();
+        let all = observations.iter();
+        all.filter_map(|(id, seen)| Some((*id, seen.refusal.clone()?)))
             .collect()
     }
 
@@ -252,12 +279,21 @@ impl MemberMonitor {
             report: Report::default(),
             reported_at: began,
             complaints: 0,
+            refusal: None,
         });
         let Some(reply) = reply else {
             observation.complaints = 0;
+            observation.refusal = None;
             return;
         };
         let report: Report = serde_json::from_slice(&reply).unwrap_or_default();
+        let refusal = report.refusal(id);
+        if let Some(refusal) = &refusal
+            && observation.refusal.is_none()
+        {
+            tracing::error!("{refusal}");
+        }
+        observation.refusal = refusal;
         observation.complaints = if report.unreached.contains(&self.node) {
             observation.complaints.saturating_add(1)
         } else {
@@ -390,6 +426,10 @@ impl MemberMonitor {
             Some(silence) => Some(format!("no response for {}", elapsed_text(silence))),
             None => Some(format!("has never responded to node {}", status.node)),
         };
+        if let Some(refusal) = seen.and_then(|seen| seen.refusal.clone()) {
+            member.state = MemberState::Suspect;
+            member.reason = Some(refusal);
+        }
         member.silent_ms = silence.map(|silence| silence.as_millis() as u64);
         member.version = seen.and_then(|seen| seen.report.version.clone());
         let current = seen.filter(|_| member.state == MemberState::Live);
@@ -642,5 +682,28 @@ mod tests {
         let members = monitor.assess(&status, None).members;
         assert_eq!(members[2].state, MemberState::Dead);
         assert_eq!(members[3].state, MemberState::Suspect);
+    }
+
+    #[test]
+    fn a_member_is_refused_while_it_answers_with_an_outdated_release() {
+        let monitor = MemberMonitor::new(1, Duration::from_secs(1));
+        let observe = |release: Option<&str>| {
+            let reply = release.map(|release| format!(r#"{{"version":"{release}"}}"#).into());
+            monitor.observe(2, Instant::now(), reply);
+            monitor.outdated().remove(&2)
+        };
+        for release in OUTDATED_RELEASES {
+            let text = observe(Some(release)).unwrap();
+            assert!(
+                text.starts_with(&format!("node 2 runs release {release},")),
+                "{text}"
+            );
+            assert!(text.contains("upgrade every node to 0.1.5 first"), "{text}");
+            assert_eq!(observe(None), None);
+        }
+        for release in ["0.1.5", "0.1.30", VERSION] {
+            assert!(observe(Some("0.1.4")).is_some());
+            assert_eq!(observe(Some(release)), None);
+        }
     }
 }

@@ -61,6 +61,7 @@ use firn_io::Env;
 use firn_io::clock::Clock;
 use firn_io::exec::ThreadPool;
 use firn_replica::tasks;
+use firn_replica::transport::Peer;
 use firn_replica::{
     Member, MemberChange, Node, NodeEnv, NodeOptions, NodeThread, Replicator, Role, Status,
 };
@@ -688,6 +689,16 @@ impl Cluster {
         if status.membership.is_voter(id) && status.membership.voters.len() == 1 {
             return Ok(());
         }
+        // A new node may not have been pinged yet. As a voter that is refused, it could cost the quorum.
+        if let Some(member) = status.membership.nodes.get(&id) {
+            let address = member.address.clone();
+            let peer = Peer { id, address };
+            if let Ok(reply) = self.node.ping(&peer, self.member_monitor.interval).await
+                && let Some(refusal) = member_health::refusal_for(id, &reply)
+            {
+                return Err(Error::invalid(refusal));
+            }
+        }
         self.change(MemberChange::Promote(BTreeSet::from([id])))
             .await
     }
@@ -763,8 +774,27 @@ impl Cluster {
     }
 }
 
+/// Refuses the members that run an outdated release. `refused` holds those of the last round.
+async fn refuse_outdated(cluster: &Cluster, refused: &mut BTreeSet<u64>) {
+    let outdated = cluster.member_monitor.outdated();
+    let before = std::mem::replace(refused, outdated.keys().copied().collect());
+    cluster.network.set_outdated(outdated);
+    for &id in refused.difference(&before) {
+        if let Some(member) = cluster.node.status().membership.nodes.remove(&id) {
+            // This handshake ends with a refusal, whose text the old node logs.
+            let address = member.address;
+            let _ = cluster
+                .network
+                .transport()
+                .probe(&Peer { id, address })
+                .await;
+        }
+    }
+}
+
 async fn monitor_members(weak: Weak<Cluster>, task: Task) {
     let mut round = 0;
+    let mut refused = BTreeSet::new();
     while let Some(cluster) = weak.upgrade() {
         round += 1;
         let monitor = &cluster.member_monitor;
@@ -773,6 +803,7 @@ async fn monitor_members(weak: Weak<Cluster>, task: Task) {
         monitor
             .run_round(&cluster.node, round, unready_reason)
             .await;
+        refuse_outdated(&cluster, &mut refused).await;
         if monitor.is_cut_off_from_callers(&cluster.node.status())
             && let Some(successor) = cluster.node.successor()
         {

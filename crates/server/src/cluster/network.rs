@@ -3,7 +3,7 @@
 //! Heartbeats do not queue behind client work, except for the clients that the node's thread serves on a machine with
 //! one or two CPUs (see `crate::serve`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::TcpListener;
 use std::path::Path;
@@ -48,6 +48,8 @@ pub trait Network: fmt::Debug + Send + Sync {
     }
     /// Sets the nodes with which the node exchanges votes, if this network can hold back requests.
     fn set_voting(&self, _voting: Voting) {}
+    /// Sets the members that are refused for their release, each with the reason, if this network can refuse them.
+    fn set_outdated(&self, _nodes: BTreeMap<u64, String>) {}
     /// Returns who last called this node, whether or not the call was accepted. `None` if this network does not track
     /// that.
     fn last_caller(&self) -> Option<Caller> {
@@ -284,6 +286,10 @@ impl Network for TcpNetwork {
 
     fn set_voting(&self, voting: Voting) {
         self.peers.set_voting(voting);
+    }
+
+    fn set_outdated(&self, nodes: BTreeMap<u64, String>) {
+        self.peers.set_outdated(nodes);
     }
 
     fn attach_shards(&self, handler: Arc<dyn ShardHandler>) -> Option<Arc<dyn ShardTransport>> {

@@ -374,8 +374,8 @@ pub const OPERATIONS: &[Operation] = &[
             (201, "The new node's ID.", "Joined"),
             (
                 400,
-                "The address belongs to a member, or the cluster's format version is newer than the one in the \
-                 `firn-level` header (default: 1).",
+                "The address belongs to a member, or the format version in the `firn-level` header is missing, below \
+                 9 or below the cluster's.",
                 "Problem",
             ),
             (
