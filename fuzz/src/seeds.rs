@@ -421,7 +421,15 @@ fn replica_messages() -> Vec<Seed> {
     vec![
         ("append", message::Request::Append(append).encode()),
         ("vote", message::Request::Vote(vote_request).encode()),
-        ("read_index", message::Request::ReadIndex.encode()),
+        (
+            "read_index",
+            message::Request::VouchedReadIndex {
+                from: 2,
+                term: 1,
+                is_probe: false,
+            }
+            .encode(),
+        ),
         ("higher", message::Response::Append(higher).encode()),
         (
             "done",

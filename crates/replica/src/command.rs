@@ -292,8 +292,7 @@ impl Write {
         &self.ttls
     }
 
-    /// Returns a copy whose TTLs are converted to expiry times, counted from `time_ms`. Used for leaders whose build
-    /// does not support TTLs.
+    /// Returns a copy whose TTLs are converted to expiry times, counted from `time_ms`.
     pub fn with_expiry_times(&self, time_ms: u64) -> Self {
         if self.ttls.is_empty() {
             return self.clone();

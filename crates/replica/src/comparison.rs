@@ -30,13 +30,10 @@ wire_struct!(DigestRequest {
 /// Why a member has not been compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
-    /// The member runs a release that cannot compute digests.
-    OlderRelease,
     /// The member was down or behind, or could not read its files.
     Unavailable,
 }
 wire_enum!(Absence {
-    1 => OlderRelease {},
     2 => Unavailable {},
 });
 

@@ -7,7 +7,7 @@
 //!
 //! The `encode` methods define the bodies. An entry has the same encoding in a message as in the log. Framing,
 //! checksums and authentication belong to the transport; see [`crate::transport`]. **Different releases exchange these
-//! messages: never change or reuse a kind.**
+//! messages: never change or reuse a kind.** Request kind 5 is retired.
 //!
 //! Every step of a snapshot transfer can be repeated. The *offer* lists the files, and its response says how much of
 //! each the receiver already has. Checksummed *chunks* carry the rest. *Install* activates the snapshot and is answered
@@ -15,19 +15,15 @@
 //!
 //! A node with a corrupt SSTable requests a *view* of the affected key range from its peers. The leader periodically
 //! sends each voter a *disk space* request, which announces the largest write that the cluster has disk space for and
-//! asks for the voter's own limit. Older builds refuse both requests as malformed, and are assumed to have space.
+//! asks for the voter's own limit.
 //!
-//! The leader also asks each member how fast its disk is (*disk health*), and tells it how fast the others are. Older
-//! builds refuse that as malformed too, and are assumed to be well.
+//! The leader also asks each member how fast its disk is (*disk health*), and tells it how fast the others are.
 //!
 //! A node that has started asks the others for a *log sample* (see [`crate::history`]). The leader asks all members for
-//! *digests* of their contents, and sends them the state of that *comparison*. Older builds refuse these as malformed.
+//! *digests* of their contents, and sends them the state of that *comparison*.
 //!
 //! A node announces its addresses to all peers at startup (*address update*), and repeats this until the membership has
 //! them.
-//!
-//! Time requests and forwarded writes with TTLs have their own kinds, which need protocol version 2. Older nodes are
-//! sent absolute expiry times instead of TTLs.
 
 use std::time::Duration;
 
@@ -74,7 +70,7 @@ const KIND_COMPARISON: u8 = 20;
 const KIND_VOTER_COUNT: u8 = 25;
 /// The kind of a [`Request::Append`] that waives the lease.
 const KIND_APPEND_WITHOUT_LEASE: u8 = 26;
-/// Like a [`Request::Propose`] with TTLs, for writes that only remove data. Older builds refuse it as malformed.
+/// Like a [`Request::Propose`] with TTLs, for writes that only remove data. Release 0.1.5 refuses it as malformed.
 const KIND_PROPOSE_REMOVALS: u8 = 27;
 
 /// A node's report to the leader on the speed of its disk.
@@ -112,7 +108,7 @@ pub struct AppendRequest {
     /// Consecutive entries to append.
     pub entries: Vec<Entry>,
     /// Whether the leader needs no lease from this request. Otherwise the follower promises not to vote for an election
-    /// timeout. Older builds refuse a request with this flag as malformed.
+    /// timeout.
     pub waives_lease: bool,
 }
 
@@ -198,9 +194,7 @@ pub enum Request {
     /// Transfers leadership.
     Transfer(TransferRequest),
     /// Asks the leader which index must be applied before a linearizable read.
-    ReadIndex,
-    /// Like [`Request::ReadIndex`], but also carries the sender's term, which counts as the sender's confirmation of
-    /// the leader. That can save the leader a round of heartbeats. Older builds refuse it as malformed.
+    /// The sender's term counts as its confirmation of the leader, which can save the leader a round of heartbeats.
     VouchedReadIndex {
         /// The sender (see [`Request::claimed_sender`]).
         from: NodeId,
@@ -244,12 +238,11 @@ pub enum Request {
     DiskHealth(Option<Duration>),
     /// A request of the service layer, usually forwarded to the leader. The bytes are opaque to this crate.
     Forward(Bytes),
-    /// Asks whether the node is running. For monitoring only. Older builds refuse it, which also shows that they are
-    /// running.
+    /// Asks whether the node is running. For monitoring only.
     Ping,
     /// Asks for a sample of the receiver's log, with the entries up to each of these indexes.
     LogSample(Vec<u64>),
-    /// Asks the leader of another history how many voters it has. Older builds refuse it as malformed.
+    /// Asks the leader of another history how many voters it has.
     VoterCount,
     /// Asks for a digest of the receiver's contents.
     Digest(DigestRequest),
@@ -331,7 +324,7 @@ pub enum Response {
     Vote(VoteResponse),
     /// Response to [`Request::Transfer`].
     Transfer(TransferResponse),
-    /// Response to [`Request::ReadIndex`]: the index to wait for.
+    /// Response to [`Request::VouchedReadIndex`]: the index to wait for.
     ReadIndex(u64),
     /// Response to [`Request::Propose`]: the entry that holds the writes, and the outcome of each.
     Propose(LogId, Vec<Outcome>),
@@ -609,7 +602,6 @@ impl Request {
                 put_id(&mut out, &request.last);
                 out
             }
-            Self::ReadIndex => begin(5),
             Self::VouchedReadIndex {
                 from,
                 term,
@@ -733,7 +725,6 @@ impl Request {
                     last: get_id(r)?,
                 }))
             }),
-            5 => decode_all(WHAT, body, |_| Some(Self::ReadIndex)),
             KIND_VOUCHED_READ_INDEX => decode_all(WHAT, body, |r| {
                 Some(Self::VouchedReadIndex {
                     from: r.varint_u64()?,
@@ -1153,7 +1144,6 @@ mod tests {
             any_vote_request().prop_map(Request::PreVote),
             (any_vote(), any::<u64>(), of(any_log_id()))
                 .prop_map(|(from, to, last)| Request::Transfer(TransferRequest { from, to, last })),
-            Just(Request::ReadIndex),
             any::<(u64, u64, bool)>().prop_map(|(from, term, is_probe)| {
                 Request::VouchedReadIndex {
                     from,
@@ -1367,7 +1357,7 @@ mod tests {
         assert_eq!(request, &b"\x01\x18\0\0\0\0\xc8\x01\x07\x01"[..]);
         assert_eq!(Request::claimed_sender(&request), Some(200));
         assert_eq!(
-            Request::claimed_sender(&Request::ReadIndex.encode().into()),
+            Request::claimed_sender(&Request::Ping.encode().into()),
             None
         );
         let answer = Response::AddressUpdate(AddressUpdateResponse::Refused("no".into()));

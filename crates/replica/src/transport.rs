@@ -16,11 +16,8 @@
 //!
 //! # Mixed versions
 //!
-//! Nodes of different builds interoperate. [`Transport::negotiated_version`] returns the protocol version last
-//! negotiated with a peer, and [`crate::message`] lists what each version added. Before using a newer request, the
-//! sender checks that version and falls back to the older form if there is one. If the peer has restarted with an older
-//! build in the meantime, it refuses the request as unknown without executing it, and `negotiated_version` reports the
-//! older version.
+//! Nodes of neighbouring releases interoperate. [`Transport::negotiated_version`] returns the protocol version last
+//! negotiated with a peer. A node refuses a request that it does not know as malformed, without executing it.
 //!
 //! Protocol versions equal format versions (see [`firn_engine::formats`]). An upgraded cluster refuses older versions
 //! through [`Transport::raise_min_version`].

@@ -55,9 +55,7 @@ impl Builds {
     /// Whether a machine's build is too old to be admitted, because the format version was raised after it started.
     pub fn is_outdated(cluster: &Cluster, id: NodeId) -> bool {
         let leader = cluster.leader().map(|leader| cluster.node(leader));
-        leader.is_some_and(|leader| {
-            leader.format_version() > cluster.net.version(id).max(formats::OLDEST)
-        })
+        leader.is_some_and(|leader| leader.format_version() > cluster.net.version(id))
     }
 
     /// Asks the leader to raise the format version, if its build supports that. Returns whether a request was sent.

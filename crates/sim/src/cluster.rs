@@ -370,8 +370,7 @@ impl Cluster {
             return Ok(());
         }
         let data_dir = DataDir::open(Arc::new(disk), Path::new(ROOT), id, &SeededEntropy::new(id))?;
-        // Builds that predate format versions support the oldest one.
-        if data_dir.format_version() > version.max(formats::OLDEST) {
+        if data_dir.format_version() > version {
             Err(Error::InvalidArgument(
                 "HOME: its format is not known to this build".into(),
             ))

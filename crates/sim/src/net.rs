@@ -6,8 +6,8 @@
 //!
 //! Snapshot transfers use ordinary messages and can be interrupted at any point.
 //!
-//! Each node's build has a protocol version. An older build does not send newer requests and rejects them as malformed;
-//! otherwise all builds behave alike. Sending a build a log entry that it cannot apply is a violation.
+//! Each node's build has a newest format version. Otherwise all builds behave alike. Sending a build a log entry that
+//! it cannot apply is a violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use firn_io::checksum::xxh3_64_seeded;
 use firn_io::rng::Rng;
 use firn_replica::command::Command;
-use firn_replica::message::{Refusal, Request, Response};
+use firn_replica::message::Request;
 use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
 use firn_replica::types::{Entry, Payload};
 use firn_replica::{LogId, Node, NodeId, formats};
@@ -48,25 +48,6 @@ pub const HEALTHY: NetworkFaults = NetworkFaults {
     max_delay_ms: 2,
     repeat_ms: 0,
 };
-
-/// The protocol version that introduced a request. Version 0 predates the first release.
-fn introduced_in(request: &Request) -> u16 {
-    match request {
-        Request::ReadRange(_) => 1,
-        Request::AddressUpdate(..) => 2,
-        Request::Time(_) => 2,
-        Request::Propose(writes) if writes.iter().any(|w| !w.ttls().is_empty()) => 2,
-        Request::DiskSpace(_) => 2,
-        Request::DiskHealth(_)
-        | Request::LogSample(_)
-        | Request::VoterCount
-        | Request::Digest(_)
-        | Request::Comparison(_) => formats::NEWEST,
-        Request::VouchedReadIndex { .. } => formats::NEWEST,
-        Request::Append(append) if append.waives_lease => formats::NEWEST,
-        _ => 0,
-    }
-}
 
 struct State {
     rng: Rng,
@@ -114,8 +95,7 @@ impl State {
         let min_version = |id| self.min_version.get(&id).copied().unwrap_or(0);
         let version = self.version(a).min(self.version(b));
         let needed = min_version(a).max(min_version(b));
-        // Pre-release builds can talk to any node whose format version has not been raised.
-        (version >= needed || needed <= formats::OLDEST).then_some(version)
+        (version >= needed).then_some(version)
     }
 }
 
@@ -293,13 +273,6 @@ impl Net {
         self.0.lock().version(id)
     }
 
-    /// Whether a node's build supports this request.
-    pub(crate) fn supports(&self, id: NodeId, request: &Bytes) -> bool {
-        let version = self.version(id);
-        version >= formats::NEWEST
-            || Request::decode(request).map_or(true, |r| version >= introduced_in(&r))
-    }
-
     /// Performs the handshake between two nodes and returns the negotiated version.
     fn handshake(&self, a: NodeId, b: NodeId) -> Option<u16> {
         let state = &mut *self.0.lock();
@@ -441,12 +414,7 @@ async fn deliver(
         invariant_checker.violation(text);
     }
     net.record_message(&request, from, to);
-    let answer = if net.supports(to, &request) {
-        node.handle(request).await
-    } else {
-        let refusal = Refusal::Malformed("the request is not supported by this build".into());
-        Response::Refused(refusal).encode().into()
-    };
+    let answer = node.handle(request).await;
     drop(node);
     let Some(&arrives) = net.send(to, from, (class, &answer)).first() else {
         return;
@@ -479,20 +447,6 @@ impl Transport for Link {
             && let Some(last) = last
         {
             self.invariant_checker.snapshot_sent(to.id, last.index);
-        }
-        if !self.net.supports(self.from, &request) {
-            if let Ok(
-                Request::Append(_) | Request::LogSample(_) | Request::VouchedReadIndex { .. },
-            ) = Request::decode(&request)
-            {
-                // An older build never sends these requests. Emulate that with a refusal, after which the current code
-                // carries on without them.
-                let refusal = Response::Refused(Refusal::Malformed(String::new()));
-                return Box::pin(std::future::ready(Ok(refusal.encode().into())));
-            }
-            let never =
-                TransportError::Unreachable("this build does not support the request type".into());
-            return Box::pin(std::future::ready(Err(never)));
         }
         if !self.net.can_reach(self.from, to) {
             let no_listener = format!("no node is listening at {}", to.address);
@@ -556,8 +510,7 @@ impl Transport for Link {
         let id = node.id;
         Box::pin(async move {
             let refusal = Arc::clone(&net.0.lock().refusal);
-            // An older build does not detect refused connections, so for it this wait never ends.
-            while !net.is_refused(from, id) || net.version(from) < formats::NEWEST {
+            while !net.is_refused(from, id) {
                 refusal.notified().await;
             }
             sleep(net.longest_round_trip()).await;

@@ -183,7 +183,7 @@ impl Shared {
     }
 }
 
-/// The running workload. Every node must run a build that validates scans.
+/// The running workload.
 #[derive(Debug)]
 pub struct Phantoms {
     shared: Arc<Shared>,

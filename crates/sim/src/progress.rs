@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_io::rng::Rng;
-use firn_replica::message::Request;
 use firn_replica::{NodeId, Replicator, Write};
 use tokio::time::{Instant, sleep};
 
@@ -112,10 +111,7 @@ pub async fn with_one_ill(
         leader
     };
     well.retain(|id| *id != ill);
-    // Earlier releases do not report their disk health, so with them the cluster cannot detect a slow disk.
-    let query = Request::DiskHealth(None).encode().into();
-    let can_compare = well.iter().all(|id| cluster.net.supports(*id, &query));
-    if well.len() <= voters.len() / 2 || !can_compare && ailment != Ailment::Frozen {
+    if well.len() <= voters.len() / 2 {
         return Ok(false);
     }
     let election_timeout = cluster.settings.timing.election_max;

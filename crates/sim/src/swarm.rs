@@ -215,7 +215,7 @@ impl Plan {
         let chosen = Fault::ALL.into_iter().filter(|_| rng.chance(probability));
         let mut faults: BTreeSet<Fault> = chosen.collect();
         if faults.contains(&Fault::Builds) {
-            // Builds before format version 2 do not report their free disk space.
+            // A cluster with full disks refuses the upgrade.
             faults.remove(&Fault::FullDisks);
         } else {
             // Uses a separate generator, so that the other parameters of existing seeds do not change.
@@ -243,10 +243,6 @@ impl Plan {
             },
             ..Settings::default()
         };
-        // Builds before format version 2 compute expiry times from the leader's wall clock.
-        let depends_on_wall_clocks = [Fault::Builds, Fault::WallJump]
-            .iter()
-            .all(|fault| faults.contains(fault));
         let mut load = LoadSettings {
             clients: rng.between(2, 5),
             think_ms: [20, 40, 80][rng.index(3)],
@@ -255,7 +251,7 @@ impl Plan {
             maps: rng.between(0, 2),
             reads_in_ten: rng.between(2, 6),
             leases_in_ten: [0, rng.between(2, 10)][usize::from(faults.contains(&Fault::Leases))],
-            lock_clients: [0, if depends_on_wall_clocks { 0 } else { 3 }][rng.index(2)],
+            lock_clients: [0, 3][rng.index(2)],
             // Uses a separate generator, so that the other parameters of existing seeds do not change.
             counter_clients: [0, 3][Rng::new(seed ^ 0xca11).index(2)],
             // Collection clients raise the format version, which the operator who swaps builds would not know about.
@@ -268,7 +264,7 @@ impl Plan {
         };
         (load.has_hot_keys, load.has_queues) =
             (load.counter_clients > 0, load.collection_clients > 0);
-        // Older builds do not validate scanned ranges, so these workloads run only without them.
+        // These workloads raise the format version too.
         if !faults.contains(&Fault::Builds) {
             load.has_phantoms = Rng::new(seed ^ 0x5ea7).one_in(2);
             load.has_read_sets = Rng::new(seed ^ 0x5ca2).one_in(2);

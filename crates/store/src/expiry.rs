@@ -1,8 +1,7 @@
 //! Expiry times of values.
 //!
 //! A TTL counts from the time of the write. In a cluster the leader assigns that time, so it receives the TTL. The
-//! absolute time computed on this node is used when a connection reads its own transaction, and by leaders of older
-//! builds.
+//! absolute time computed on this node is used when a connection reads its own transaction.
 
 use firn_engine::key::NamespaceId;
 use firn_engine::{Result as EngineResult, WriteBatch};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::{Inner, Node};
 use crate::error::{Error, Result};
-use crate::message::{AddressUpdateResponse, Refusal, Request, Response};
+use crate::message::{AddressUpdateResponse, Request, Response};
 use crate::replicator::MemberChange;
 use crate::transport::BoxFuture;
 use crate::transport::{Class, Peer};
@@ -19,8 +19,7 @@ use crate::types::{Member, NodeId};
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// Announces this node's addresses to the member `to`. Returns `None` if that member's build does not support the
-    /// request.
+    /// Announces this node's addresses to the member `to`.
     ///
     /// # Errors
     /// The node is not a member, is unreachable, or does not respond in time.
@@ -28,7 +27,7 @@ impl Node {
         &self,
         to: NodeId,
         announced: Member,
-    ) -> BoxFuture<'_, Result<Option<AddressUpdateResponse>>> {
+    ) -> BoxFuture<'_, Result<AddressUpdateResponse>> {
         Box::pin(async move {
             let status = self.inner.status();
             let Some(member) = status.membership.nodes.get(&to) else {
@@ -50,7 +49,7 @@ impl Node {
         &'a self,
         peer: &'a Peer,
         announced: Member,
-    ) -> BoxFuture<'a, Result<Option<AddressUpdateResponse>>> {
+    ) -> BoxFuture<'a, Result<AddressUpdateResponse>> {
         Box::pin(async move {
             let request = Request::AddressUpdate(self.inner.id, announced)
                 .encode()
@@ -61,8 +60,7 @@ impl Node {
                 .await
                 .map_err(|error| Error::Unknown(error.to_string()))?;
             match Response::decode(&answer)? {
-                Response::AddressUpdate(answer) => Ok(Some(answer)),
-                Response::Refused(Refusal::Malformed(_)) => Ok(None),
+                Response::AddressUpdate(answer) => Ok(answer),
                 other => Err(Error::Protocol(format!("{other:?}"))),
             }
         })

@@ -10,8 +10,8 @@
 //!
 //! # Invariants
 //!
-//! 1. **Only digests of one marker are compared.** A node that has missed the marker, because it installed a snapshot
-//!    or runs an earlier release, gives none. It drops out of the round, and is not said to differ.
+//! 1. **Only digests of one marker are compared.** A node that has missed the marker, because it installed a snapshot,
+//!    gives none. It drops out of the round, and is not said to differ.
 //! 2. **A node stops only if a majority of the voters agrees against it.** So the cluster keeps a quorum.
 //! 3. **A verdict applies only to the process that computed the digest,** not to a repaired node with the same ID.
 //!
@@ -30,7 +30,7 @@ use crate::command;
 use crate::comparison::{Absence, ComparisonState, Difference, DigestRequest, Round, majority};
 use crate::digest::{Digest, Hasher};
 use crate::error::{Error, Result};
-use crate::message::{Refusal, Request, Response};
+use crate::message::{Request, Response};
 use crate::node::{Inner, MAINTENANCE_INTERVAL, Node};
 use crate::raft::config::{Data, Reply};
 use crate::tasks::join_all;
@@ -201,7 +201,6 @@ impl Inner {
         let call = transport.call(&peer, Class::Call, request, self.digest_timeout());
         match call.await.map(|answer| Response::decode(&answer)) {
             Ok(Ok(Response::Digest(Some(digest)))) => Ok(digest),
-            Ok(Ok(Response::Refused(Refusal::Malformed(_)))) => Err(Absence::OlderRelease),
             _ => Err(Absence::Unavailable),
         }
     }

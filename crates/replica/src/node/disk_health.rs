@@ -292,8 +292,6 @@ impl Inner {
             let inner = Arc::clone(self);
             self.spawn(async move {
                 let Ok(answer) = call.await else { return };
-                // An earlier release refuses the request. The speed of its disk is unknown, so it does not count toward
-                // the reference.
                 let Ok(Response::DiskHealth(report)) = Response::decode(&answer) else {
                     return;
                 };

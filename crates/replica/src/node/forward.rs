@@ -25,12 +25,8 @@ pub type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + 
 /// be proposed.
 pub type WriteGate = Arc<dyn Fn(&[Write]) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
-/// The first protocol version that supports calls.
-const CALL_VERSION: u16 = 2;
 /// How long calls to a leader are suspended after one failed to reach it.
 const FORWARD_BACKOFF: Duration = Duration::from_secs(1);
-/// The first protocol version whose nodes retry a delayed write for as long as it takes.
-const RETRY_VERSION: u16 = 4;
 /// Maximum time for which the write gate delays a forwarded request that has one write.
 const MAX_DELAY: Duration = Duration::from_millis(200);
 /// Maximum time for which the write gate delays a request that has several writes. It is shorter, because perhaps only
@@ -108,7 +104,7 @@ impl Node {
         self.inner.options.request_timeout
     }
 
-    /// Whether the leader is another node that accepts calls.
+    /// Whether the leader is another node that this one can call.
     pub fn can_forward(&self) -> bool {
         self.inner.forward_target().is_some()
     }
@@ -143,8 +139,7 @@ impl Node {
             let answer = match answer {
                 Ok(answer) => answer,
                 Err(TransportError::Unreachable(_)) => {
-                    // Suspend calls for a while. The leader may run a pre-release build, which negotiates the same
-                    // protocol version but does not support calls.
+                    // Suspend calls for a while, so that requests run on this node without trying the leader first.
                     let now = self.inner.node_env.env.clock.monotonic();
                     *self.inner.forward_backoff.lock() = Some((leader.id, now + FORWARD_BACKOFF));
                     return Ok(None);
@@ -157,8 +152,7 @@ impl Node {
             };
             match Response::decode(&answer) {
                 Ok(Response::Forward(answer)) => Ok(Some(answer)),
-                // `Malformed` comes from a leader that has since restarted with an older build.
-                Ok(Response::Refused(Refusal::NotLeader(_) | Refusal::Malformed(_))) => Ok(None),
+                Ok(Response::Refused(Refusal::NotLeader(_))) => Ok(None),
                 other => Err(Error::Unknown(format!(
                     "unexpected response from the leader: {other:?}"
                 ))),
@@ -241,16 +235,6 @@ impl Inner {
         let Some(admitted) = gate.and_then(|gate| gate(writes)) else {
             return Ok(());
         };
-        let is_older = |id: &NodeId| {
-            self.member_version(*id)
-                .is_some_and(|version| version < RETRY_VERSION)
-        };
-        if self.status().membership.nodes.keys().any(is_older) {
-            // An older sender may time out while it retries. Admit the writes after a bounded wait instead, although
-            // the transaction that they wait for then loses its priority.
-            let _ = timeout(self.options.request_timeout / 4, admitted).await;
-            return Ok(());
-        }
         let limit = match writes {
             [_] => MAX_DELAY.min(self.options.request_timeout / 4),
             _ => MAX_SHARED_DELAY,
@@ -268,27 +252,23 @@ impl Inner {
 
     async fn send_broadcasts(self: Arc<Self>, mut receiver: mpsc::Receiver<(Peer, Bytes)>) {
         while let Some((peer, call)) = receiver.recv().await {
-            let peer_version = self.node_env.transport.negotiated_version(peer.id);
-            if peer_version.is_none_or(|version| version >= CALL_VERSION) {
-                let request = Request::Forward(call).encode().into();
-                let transport = &self.node_env.transport;
-                let _ = transport
-                    .call(&peer, Class::Call, request, BROADCAST_TIMEOUT)
-                    .await;
-            }
+            let request = Request::Forward(call).encode().into();
+            let transport = &self.node_env.transport;
+            let _ = transport
+                .call(&peer, Class::Call, request, BROADCAST_TIMEOUT)
+                .await;
         }
     }
 
-    /// The leader, if it is another node and accepts calls.
+    /// The leader, if it is another node that this one can call.
     fn forward_target(&self) -> Option<Peer> {
         match self.leader() {
             Leader::Other(peer) => {
-                let peer_version = self.node_env.transport.negotiated_version(peer.id);
+                let has_connected = self.member_version(peer.id).is_some();
                 let now = self.node_env.env.clock.monotonic();
-                let supports_calls = peer_version.is_some_and(|version| version >= CALL_VERSION);
                 let backoff = *self.forward_backoff.lock();
                 let is_available = backoff.is_none_or(|(id, until)| id != peer.id || now >= until);
-                (supports_calls && is_available).then_some(peer)
+                (has_connected && is_available).then_some(peer)
             }
             _ => None,
         }

@@ -15,7 +15,7 @@ use openraft_rt::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
-use crate::message::{Refusal, Request, Response};
+use crate::message::{Request, Response};
 use crate::node::{Inner, Node};
 use crate::planted::{self, Bug};
 use crate::types::NodeId;
@@ -120,7 +120,7 @@ impl Inner {
         let asking = async {
             loop {
                 let answer = self.ask_member(id, Request::Ping).await;
-                if let Some(Response::Ping(_) | Response::Refused(Refusal::Malformed(_))) = answer {
+                if let Some(Response::Ping(_)) = answer {
                     return;
                 }
                 sleep(timing.heartbeat).await;

@@ -49,9 +49,9 @@
 //!    rules, when it hears from a leader of this node's history.
 //! 5. **A refused leader stays refused until a comparison succeeds.** Otherwise its heartbeats would prevent elections.
 //!
-//! Invariant 2 has two exceptions: a leader that runs an earlier release, and one from which no sample arrives although
-//! this node has tried for the duration of `election_max`. The node follows these with only the check of invariant 1,
-//! which misses a fork that has the same log IDs.
+//! Invariant 2 has one exception: a leader from which no sample arrives although this node has tried for the duration
+//! of `election_max`. The node follows it with only the check of invariant 1, which misses a fork that has the same log
+//! IDs.
 //!
 //! This module stores nothing, and a restarted node compares again. The server keeps a diverged node stopped across
 //! restarts with a fence in its state file (see `firn-cluster`).
@@ -67,7 +67,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, Result};
 use crate::history::{LogSample, exclude_each_other, outnumber};
-use crate::message::{AppendRequest, Refusal, Request, Response};
+use crate::message::{AppendRequest, Request, Response};
 use crate::node::{Inner, Node};
 use crate::tasks::join_all;
 use crate::transport::{Class, Peer};
@@ -130,14 +130,6 @@ impl History {
     pub(super) fn divergence(&self) -> Option<&String> {
         self.divergence.get()
     }
-}
-
-/// The result of asking a node for a sample of its log.
-enum Answer {
-    /// This node's sample, and the other's.
-    Samples(LogSample, LogSample),
-    OlderRelease,
-    None,
 }
 
 impl Node {
@@ -291,10 +283,9 @@ impl Inner {
         let asked_at = self.monotonic();
         let was_refused = self.history.refused.lock().contains_key(&leader.node);
         let (own, other) = match self.ask_for_sample(leader.node).await {
-            Answer::Samples(own, other) => (own, other),
-            Answer::OlderRelease => return Ok(true),
-            Answer::None if was_refused => return Err(self.refuse(leader)),
-            Answer::None => {
+            Some(samples) => samples,
+            None if was_refused => return Err(self.refuse(leader)),
+            None => {
                 // Restart the wait for each new term only if the leader is a known member. A node that is far behind
                 // has no address for the leader, and can never ask it. If the quorum needs this node, each term would
                 // end before the wait did.
@@ -347,12 +338,11 @@ impl Inner {
         let is_confirmed = match self.ask_for_sample(leader.node).await {
             // The node at the leader's address must confirm the term and the conflict. If it does not, the message came
             // from a copy of that node.
-            Answer::Samples(own, other) => {
+            Some((own, other)) => {
                 let conflict = own.conflict_with(&other).or(own.missing_on(&other));
                 other.leader_term == Some(leader.term) && conflict.is_some()
             }
-            Answer::OlderRelease => true,
-            Answer::None => false,
+            None => false,
         };
         if is_confirmed {
             return self.stop_unless_outnumbered(leader, entry).await;
@@ -365,7 +355,6 @@ impl Inner {
     async fn stop_unless_outnumbered(&self, leader: Vote, entry: LogId) -> Error {
         let must_stop = match self.ask_member(leader.node, Request::VoterCount).await {
             Some(Response::VoterCount(count)) => !outnumber(self.voter_count(), count),
-            Some(Response::Refused(Refusal::Malformed(_))) => true,
             // No answer. The leader is asked again at its next message.
             _ => false,
         };
@@ -402,15 +391,15 @@ impl Inner {
         Response::decode(&call.await.ok()?).ok()
     }
 
-    async fn ask_for_sample(self: &Arc<Self>, id: NodeId) -> Answer {
+    /// Asks a node for a sample of its log. Returns this node's sample and the other's.
+    async fn ask_for_sample(self: &Arc<Self>, id: NodeId) -> Option<(LogSample, LogSample)> {
         let mut own = self.log_ends();
         let ends = own.committed.last().into_iter().chain(&own.last);
         let mut indexes: Vec<u64> = ends.map(|id| id.index).collect();
         indexes.dedup();
-        let other = match self.ask_member(id, Request::LogSample(indexes)).await {
-            Some(Response::LogSample(other)) => other,
-            Some(Response::Refused(Refusal::Malformed(_))) => return Answer::OlderRelease,
-            _ => return Answer::None,
+        let Response::LogSample(other) = self.ask_member(id, Request::LogSample(indexes)).await?
+        else {
+            return None;
         };
         let deadline = self.read_deadline();
         for (id, _) in other.hashes.iter().rev() {
@@ -418,7 +407,7 @@ impl Inner {
                 own.hashes.push((entry.id, hash_of(&entry)));
             }
         }
-        Answer::Samples(own, other)
+        Some((own, other))
     }
 
     /// A sample of this node's log without hashes.
@@ -508,13 +497,12 @@ impl Inner {
     /// Asks a voter whether its log conflicts with this node's, and records the answer.
     async fn compare_with_voter(self: &Arc<Self>, id: NodeId) {
         let relation = match self.ask_for_sample(id).await {
-            Answer::Samples(own, other) => match own.conflict_with(&other) {
+            Some((own, other)) => match own.conflict_with(&other) {
                 Some(entry) => Relation::Conflicts(entry),
                 None if own.is_superseded_by(&other) => Relation::Supersedes,
                 None => Relation::Compatible,
             },
-            Answer::OlderRelease => Relation::Compatible,
-            Answer::None => return,
+            None => return,
         };
         self.history.voters.lock().insert(id, relation);
     }

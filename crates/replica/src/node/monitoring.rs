@@ -51,7 +51,7 @@ impl Node {
         *self.inner.ping_reply.lock() = reply;
     }
 
-    /// Pings another node and returns its reply, which is empty if its build does not know the request.
+    /// Pings another node and returns its reply.
     ///
     /// # Errors
     /// The node is unreachable, has stopped, or does not respond in time.
@@ -66,7 +66,6 @@ impl Node {
             let answer = transport.call(peer, Class::Urgent, request, time_limit);
             match Response::decode(&answer.await.map_err(|_| Error::NoQuorum)?)? {
                 Response::Ping(reply) => Ok(reply),
-                Response::Refused(Refusal::Malformed(_)) => Ok(Bytes::new()),
                 other => Err(Error::Protocol(format!("{other:?}"))),
             }
         })

@@ -21,8 +21,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::error::{Error, Result};
-use crate::message::{Refusal, Request, Response};
-use crate::node::{Inner, Leader, NO_TERM, Node};
+use crate::message::{Request, Response};
+use crate::node::{Inner, Leader, Node};
 use crate::planted::{self, Bug};
 use crate::raft::config::{Types, log_id, vote};
 use crate::raft::errors::{read_error, refusal, refused};
@@ -222,9 +222,6 @@ struct Requester {
     slots: Arc<Semaphore>,
     /// How long the last successful request took.
     latency_micros: AtomicU64,
-    /// The last term whose leader refused a vouched request, because it runs an older build. A leader that restarts
-    /// with another build gets a new term.
-    unvouched_term: AtomicU64,
 }
 
 impl Requester {
@@ -256,19 +253,12 @@ impl Requester {
         let inner = &self.inner;
         // Take the term from the log, which records a vote before any other node learns of it.
         let term = inner.log.vote().ok_or(Error::NoQuorum)?.term;
-        if self.unvouched_term.load(Ordering::Relaxed) != term {
-            let request = Request::VouchedReadIndex {
-                from: inner.id,
-                term,
-                is_probe,
-            };
-            let response = inner.ask_leader(leader, request).await?;
-            if !matches!(response, Response::Refused(Refusal::Malformed(_))) {
-                return index_of(response);
-            }
-            self.unvouched_term.store(term, Ordering::Relaxed);
-        }
-        index_of(inner.ask_leader(leader, Request::ReadIndex).await?)
+        let request = Request::VouchedReadIndex {
+            from: inner.id,
+            term,
+            is_probe,
+        };
+        index_of(inner.ask_leader(leader, request).await?)
     }
 }
 
@@ -303,7 +293,6 @@ pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
         inner: Arc::clone(&inner),
         slots: Arc::new(Semaphore::new(REQUESTS_IN_FLIGHT as usize)),
         latency_micros: AtomicU64::new(0),
-        unvouched_term: AtomicU64::new(NO_TERM),
     });
     while inner.reads.wait_non_empty(&inner.is_closed).await.is_some() {
         // Wait for a free request slot before looking up the leader, which may change during the wait.

@@ -41,7 +41,6 @@ impl Inner {
             Request::Vote(request) => self.handle_vote(request).await,
             Request::PreVote(request) => self.handle_pre_vote(request).await,
             Request::Transfer(request) => self.begin_transfer(request).await,
-            Request::ReadIndex => self.handle_read_index(false).await,
             Request::VouchedReadIndex {
                 from,
                 term,

@@ -39,8 +39,6 @@ const MAX_IDLE_LAG: Duration = Duration::from_secs(30);
 const MAX_UNMERGED_PERIOD: Duration = Duration::from_secs(2);
 /// After a time entry fails to commit, reads do not wait for another one for this long.
 const TIME_ENTRY_BACKOFF: Duration = Duration::from_secs(10);
-/// The first protocol version that supports time requests and TTLs.
-const TTL_VERSION: u16 = 2;
 
 impl Node {
     /// Like [`Node::time_ms`], in microseconds.
@@ -165,8 +163,7 @@ impl Inner {
     }
 
     /// Samples the clocks of all voters, and sends them the cluster time `sent_ms`. Returns `None` without a
-    /// quorum. Older builds count toward the quorum but give no sample. If `wait_for_more` is set, waits briefly for
-    /// more responses after reaching a quorum.
+    /// quorum. If `wait_for_more` is set, waits briefly for more responses after reaching a quorum.
     async fn sample_clocks(
         &self,
         sent_ms: Option<u64>,
@@ -181,9 +178,7 @@ impl Inner {
         let (mut answers, mut calls) = (1, FuturesUnordered::new());
         for &id in voters.iter().filter(|id| **id != self.id) {
             let transport = &self.node_env.transport;
-            if self.lacks_ttl_support(id) {
-                answers += 1;
-            } else if let Some(member) = status.membership.nodes.get(&id) {
+            if let Some(member) = status.membership.nodes.get(&id) {
                 let address = member.address.clone();
                 let peer = Peer { id, address };
                 calls.push(transport.call(&peer, Class::Urgent, request.clone(), time_limit));
@@ -352,36 +347,6 @@ impl Inner {
     fn is_time_established(&self) -> bool {
         self.time_term.load(Ordering::Relaxed) == self.term_and_leader().0
     }
-
-    /// Whether the node's build supports only absolute expiry times and not TTLs.
-    pub(super) fn lacks_ttl_support(&self, node: NodeId) -> bool {
-        let peer_version = self.node_env.transport.negotiated_version(node);
-        peer_version.is_some_and(|version| version < TTL_VERSION)
-    }
-
-    /// Gets the time of a leader that does not support TTLs, by proposing an empty entry and reading its timestamp.
-    pub(super) async fn legacy_leader_time(&self, leader: &Peer) -> Result<u64> {
-        let request = Request::Propose(Vec::new()).encode().into();
-        let time_limit = self.options.timing.election_max * 2;
-        let call = self
-            .node_env
-            .transport
-            .call(leader, Class::Log, request, time_limit)
-            .await;
-        match Response::decode(&call.map_err(|_| Error::NoQuorum)?)? {
-            Response::Propose(id, _) => {
-                if let Some(applied) = self.machine.watch().wait(id.index) {
-                    let applied = timeout(time_limit, applied).await;
-                    applied
-                        .map_err(|_| Error::NoQuorum)?
-                        .map_err(|_| Error::Closed)?;
-                }
-                Ok(self.machine.time_ms())
-            }
-            // The proposal had no writes, so any failure is safe to retry.
-            _ => Err(Error::NoQuorum),
-        }
-    }
 }
 
 /// Task that keeps the nodes' estimates of cluster time together.
@@ -400,9 +365,7 @@ async fn follow_time(inner: &Inner) {
             SYNC_INTERVAL
         })
         .await;
-        if let Leader::Other(leader) = inner.leader()
-            && !inner.lacks_ttl_support(leader.id)
-        {
+        if let Leader::Other(leader) = inner.leader() {
             inner.ask_for_time(&leader).await;
         }
     }

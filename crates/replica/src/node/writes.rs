@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_engine::{Db, formats};
+use firn_engine::Db;
 use openraft::errors::ClientWriteError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
@@ -533,18 +533,6 @@ impl Inner {
         })
     }
 
-    /// Like `call_leader`, for a leader whose build does not support TTLs. Gets the leader's time first and sends
-    /// absolute expiry times.
-    fn forward_without_ttls(self: &Arc<Self>, leader: &Peer, writes: Vec<Write>) -> ResponseFuture {
-        let (inner, leader) = (Arc::clone(self), leader.clone());
-        Box::pin(async move {
-            let time_ms = inner.legacy_leader_time(&leader).await;
-            let time_ms = time_ms.map_err(|e| TransportError::Unreachable(e.to_string()))?;
-            let writes = writes.iter().map(|write| write.with_expiry_times(time_ms));
-            inner.call_leader(&leader, writes.collect()).await
-        })
-    }
-
     /// Whether a full disk accepts all of these writes, but the leader cannot tell that from their operations.
     fn needs_marks(&self, pending: &[PendingWrite]) -> bool {
         let db = self.machine.db();
@@ -569,36 +557,22 @@ impl Inner {
         if local.is_empty() {
             return;
         }
-        // Strip read sets for a leader of an earlier release, which cannot validate them. Such a release does not
-        // validate scans in any case, whichever node ran them.
-        let knows_read_sets = self
-            .member_version(leader.id)
-            .is_none_or(|version| version >= formats::OBSERVED);
         let bytes: usize = local.iter().map(|pending| pending.bytes).sum();
-        // A leader of an earlier release refuses marked removals, so mark only those that it would refuse anyway.
+        // A leader of 0.1.5 refuses marked removals, so mark only those that it would refuse anyway.
         let marks_removals = self.disk_space.is_too_large(bytes) && self.needs_marks(&local);
         let writes: Vec<Write> = local
             .iter()
             .flat_map(|pending| &pending.writes)
-            .map(|write| {
-                if knows_read_sets {
-                    write.clone()
-                } else {
-                    write.without_read_set()
-                }
-            })
+            .cloned()
             .map(|write| write.marked_as_removal(marks_removals))
             .collect();
         let count = writes.len();
         let can_settle = writes.iter().all(Write::has_id);
         let (term, _) = self.term_and_leader();
-        let has_ttls = writes.iter().any(|write| !write.ttls().is_empty());
         self.counters
             .forwarded
             .fetch_add(count as u64, Ordering::Relaxed);
-        let call = if has_ttls && self.lacks_ttl_support(leader.id) {
-            self.forward_without_ttls(leader, writes)
-        } else if bytes <= INLINE_BYTES {
+        let call = if bytes <= INLINE_BYTES {
             // Call the transport synchronously, which fixes the request's order.
             self.call_leader(leader, writes)
         } else {
@@ -615,10 +589,6 @@ impl Inner {
                 Ok(bytes) => match Response::decode(&bytes) {
                     Ok(Response::Propose(id, outcomes)) if outcomes.len() == count => {
                         Ok((id, outcomes))
-                    }
-                    // The leader has restarted with an older build. It wrote nothing.
-                    Ok(Response::Refused(Refusal::Malformed(_))) if has_ttls => {
-                        Err(Refusal::NotLeader(None))
                     }
                     Ok(Response::Refused(refusal)) => Err(refusal),
                     // The leader may still have written the entry.
@@ -642,7 +612,7 @@ impl Inner {
                 }
                 Err(refusal) => {
                     for pending in local {
-                        // The leader reports full disks as `Overloaded`, which older builds understand.
+                        // The leader reports full disks as `Overloaded`.
                         let is_disk_full = match refusal {
                             Refusal::Overloaded => inner.lacks_space_for(&pending),
                             Refusal::Malformed(_) => marks_removals,

@@ -67,7 +67,7 @@ pub(crate) fn refusal(error: Error) -> Refusal {
         Error::NotLeader { leader } => Refusal::NotLeader(leader),
         Error::NoQuorum => Refusal::NoQuorum,
         Error::Unknown(detail) => Refusal::Unknown(detail),
-        // Older builds know no disk-full refusal, so ask them to retry. The leader announces full disks separately.
+        // There is no refusal for a full disk. The leader announces full disks separately.
         Error::Overloaded | Error::DiskFull => Refusal::Overloaded,
         Error::Delayed => Refusal::Failed(DELAYED.into()),
         Error::SlowDisk(reason) => Refusal::Failed(format!("{SLOW_DISK}{reason}")),

@@ -14,8 +14,6 @@
 //! * A follower that accepts an append request or a heartbeat *promises* neither to vote nor to campaign for
 //!   `election_max` (800 ms by default), counted from the arrival. `node::election` keeps that promise.
 //! * A request can *waive* the promise. The leader waives unless it has had a `lease` read in the last 60 s.
-//! * Older builds always ask and always promise. A follower with such a build refuses a waiver as malformed, and is
-//!   sent no more of them. The leader tries again after that follower was unreachable, since it may have been upgraded.
 //! * A `lease` read calls [`LeaseDemand::renew`], which restarts the 60 s and returns T, the time at which the leader
 //!   stopped waiving. T stays the same as long as such reads are less than 60 s apart.
 //! * `node::reads` compares T with Q, openraft's time of the newest requests that a quorum has acknowledged. The lease
@@ -48,7 +46,6 @@
 //! Nothing is stored. After a crash, a leader has no lease, and waives until its next `lease` read. A former follower
 //! has forgotten its promise, so it assumes that it made one at the moment of its restart.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +54,6 @@ use parking_lot::Mutex;
 
 use crate::raft::rt::LocalInstant;
 use crate::sim_control::SimProcess;
-use crate::types::NodeId;
 
 /// A leader asks for a lease until this long after its last `lease` read.
 pub const LEASE_DEMAND_PERIOD: Duration = Duration::from_secs(60);
@@ -69,9 +65,6 @@ pub(crate) struct LeaseDemand {
     /// The period in which no request waives the lease. Read the clock only while holding this lock, so that `renew`
     /// and `may_waive` agree on their order.
     period: Mutex<Range<LocalInstant>>,
-    /// The nodes that have refused a waiver as malformed, because they run an older build. They are sent no more
-    /// waivers.
-    older_builds: Mutex<BTreeSet<NodeId>>,
 }
 
 impl LeaseDemand {
@@ -80,7 +73,6 @@ impl LeaseDemand {
         Self {
             process,
             period: Mutex::new(now..now),
-            older_builds: Mutex::default(),
         }
     }
 
@@ -95,20 +87,9 @@ impl LeaseDemand {
         period.start
     }
 
-    /// Whether the next request to `node` waives the lease.
-    pub(crate) fn may_waive(&self, node: NodeId) -> bool {
+    /// Whether the next request waives the lease.
+    pub(crate) fn may_waive(&self) -> bool {
         let period = self.period.lock();
         LocalInstant::of(self.process.as_ref()) >= period.end
-            && !self.older_builds.lock().contains(&node)
-    }
-
-    /// Records that `node` runs an older build, which refuses requests that waive the lease.
-    pub(crate) fn record_older_build(&self, node: NodeId) {
-        self.older_builds.lock().insert(node);
-    }
-
-    /// Records that `node` is down, and may come back with another build.
-    pub(crate) fn forget_build(&self, node: NodeId) {
-        self.older_builds.lock().remove(&node);
     }
 }

@@ -30,7 +30,7 @@ use crate::command;
 use crate::error::Error;
 use crate::machine::{DAMAGED_SNAPSHOT, Snapshot, StateMachine};
 use crate::message::{
-    AppendRequest, AppendResponse, Refusal, Request, Response, TransferRequest, TransferResponse,
+    AppendRequest, AppendResponse, Request, Response, TransferRequest, TransferResponse,
     VoteRequest,
 };
 use crate::planted::{self, Bug};
@@ -305,7 +305,7 @@ impl RaftPeer {
         let previous = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id).or(previous);
         let bytes: usize = rpc.entries.iter().map(payload_bytes).sum();
-        let waives_lease = self.lease_demand.may_waive(self.peer.id);
+        let waives_lease = self.lease_demand.may_waive();
         let encode = move || -> Bytes {
             let request = Request::Append(AppendRequest {
                 vote: vote(&rpc.vote),
@@ -374,14 +374,8 @@ impl RaftPeer {
             Arc::clone(&self.recovered_peers),
         );
         let (class, to) = (self.class, self.peer.id);
-        let lease_demand = Arc::clone(&self.lease_demand);
         let track_reachability = move |answer: &Result<Response, RPCError<Types>>| {
             drop(in_flight);
-            match answer {
-                Ok(Response::Refused(Refusal::Malformed(_))) => lease_demand.record_older_build(to),
-                Err(RPCError::Unreachable(_)) => lease_demand.forget_build(to),
-                _ => {}
-            }
             let was_unreachable = is_unreachable.swap(answer.is_err(), Ordering::Relaxed);
             if was_unreachable && answer.is_ok() && class == Class::Urgent {
                 recovered_peers.push(to);
@@ -398,11 +392,6 @@ impl RaftPeer {
             }
             (Response::Append(AppendResponse::HigherVote(vote)), _) => {
                 Ok(Err(AppendError::HigherVote(raft_vote(vote))))
-            }
-            // An older build has refused the lease waiver. A `NetworkError` makes openraft resend at once, and the new
-            // request has no waiver.
-            (Response::Refused(Refusal::Malformed(detail)), _) => {
-                Err(NetworkError::from_string(detail).into())
             }
             (answer, _) => Err(unexpected_response(&answer)),
         };

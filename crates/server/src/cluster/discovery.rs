@@ -220,9 +220,6 @@ impl Cluster {
 struct TaskState {
     /// The addresses last announced to each node.
     announced: BTreeMap<u64, Member>,
-    /// (node, term) pairs for nodes whose build does not support the announcement. They are tried again in the next
-    /// term, because a restart may bring a newer build.
-    unsupported: BTreeSet<(u64, u64)>,
     /// Consecutive rounds in which the node was not ready.
     unready_rounds: u32,
     /// Time of the next search, and the backoff after it.
@@ -330,9 +327,7 @@ async fn round(
         }
     }
     let needs_announcement = |id: &u64| {
-        let is_leader = is_moved
-            && status.leader == Some(*id)
-            && !state.unsupported.contains(&(*id, status.term));
+        let is_leader = is_moved && status.leader == Some(*id);
         *id != me && (is_leader || state.announced.get(id) != Some(&own_addresses))
     };
     let ids: Vec<u64> = members.keys().copied().filter(needs_announcement).collect();
@@ -342,36 +337,25 @@ async fn round(
     let mut unreachable = BTreeSet::new();
     for (id, answer) in ids.iter().copied().zip(join_all(announcements).await) {
         match answer {
-            Ok(Some(AddressUpdateResponse::Refused(reason))) => {
+            Ok(AddressUpdateResponse::Refused(reason)) => {
                 let recorded = recorded.map_or("", |recorded| &recorded.address);
                 result = Err(format!(
                     "the cluster keeps the address {recorded} for this node and rejected {}: {reason}",
                     own_addresses.address
                 ));
             }
-            Ok(Some(answer)) => {
+            Ok(answer) => {
                 state.disowned_by.remove(&id);
                 if matches!(answer, AddressUpdateResponse::NotMember) {
                     state.disowned_by.insert(id);
                 }
                 state.announced.insert(id, own_addresses.clone());
             }
-            Ok(None) => {
-                state.announced.insert(id, own_addresses.clone());
-                state.unsupported.insert((id, status.term));
-            }
             Err(error) => {
                 tracing::debug!(node = id, %error, "cannot announce this node's address");
                 unreachable.insert(id);
             }
         }
-    }
-    let is_unsupported = |id: &u64| is_moved && state.unsupported.contains(&(*id, status.term));
-    if let Some(leader) = status.leader.filter(is_unsupported) {
-        result = Err(format!(
-            "the leader, node {leader}, runs a build that cannot update this node's address: transfer \
-             leadership to a node with this build (firn cluster transfer), or upgrade the leader"
-        ));
     }
     if (!unreachable.is_empty() || is_long_unready) && state.is_due() {
         search(cluster, join, &status, &own_addresses).await;
@@ -469,7 +453,7 @@ async fn correct_address(cluster: &Cluster, reply: &ClusterReply, own_addresses:
         .node
         .announce_address_to(&leader, own_addresses.clone());
     let reason = match announcing.await {
-        Ok(Some(AddressUpdateResponse::Refused(reason))) => reason,
+        Ok(AddressUpdateResponse::Refused(reason)) => reason,
         Ok(_) => return,
         Err(error) => error.to_string(),
     };

@@ -542,7 +542,7 @@ mod tests {
         }
     }
 
-    /// A monitor to which the nodes in `dead` have stopped responding. The others run a release that refuses pings.
+    /// A monitor to which the nodes in `dead` have stopped responding. The others have published no report.
     async fn monitor(dead: &[u64]) -> MemberMonitor {
         let monitor = MemberMonitor::new(1, INTERVAL);
         (2..=6).for_each(|id| monitor.observe(id, Instant::now(), Some(Bytes::new())));

@@ -1,7 +1,7 @@
 //! Describes the comparison of replicas to operators, and starts one on request.
 
 use firn_api::status::{CheckProgress, ReplicaCheck, ReplicaState};
-use firn_replica::comparison::{Absence, ComparisonState, Round};
+use firn_replica::comparison::{ComparisonState, Round};
 use firn_replica::{NodeId, Replicator};
 use firn_service::error::Result;
 
@@ -88,12 +88,10 @@ fn describe(state: &ComparisonState, members: usize, now_ms: u64) -> ReplicaChec
                 sentences.push(format!("The contents of {nodes} were equal {age} ago."));
             }
         }
-        for (node, absence) in &last.absent {
-            let reason = match absence {
-                Absence::OlderRelease => "it runs an older release",
-                Absence::Unavailable => "it was down, behind or damaged",
-            };
-            sentences.push(format!("Node {node} was not compared: {reason}."));
+        for node in last.absent.keys() {
+            sentences.push(format!(
+                "Node {node} was not compared: it was down, behind or damaged."
+            ));
         }
     }
     if !check.differing.is_empty() {

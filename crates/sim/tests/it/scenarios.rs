@@ -1144,10 +1144,12 @@ fn s36_follower_forward_loop() {
             matches!(answer, Response::Refused(Refusal::NotLeader(Some(id))) if id == leader),
             "{answer:?}"
         );
-        let answer = cluster
-            .node(follower)
-            .handle(Request::ReadIndex.encode().into())
-            .await;
+        let request = Request::VouchedReadIndex {
+            from: leader,
+            term: cluster.node(leader).status().term,
+            is_probe: false,
+        };
+        let answer = cluster.node(follower).handle(request.encode().into()).await;
         assert!(matches!(
             Response::decode(&answer).unwrap(),
             Response::Refused(_)

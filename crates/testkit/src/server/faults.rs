@@ -34,7 +34,7 @@ impl Store {
         });
     }
 
-    /// Makes each node execute commands itself, as it does when the leader is too old to accept forwarded commands.
+    /// Makes each node execute commands itself, as it does when it cannot call the leader.
     pub fn set_local_execution(&self, is_on: bool) {
         self.faults
             .appear_as_old_builds

@@ -68,7 +68,7 @@ pub(super) struct Faults {
     /// The number of calls of the kinds in [`DATA_CALLS`].
     pub(super) data_calls: AtomicU64,
     pub(super) cuts: watch::Sender<Cuts>,
-    /// Makes the nodes see each other as older builds.
+    /// Hides that the nodes have connected, so that none forwards commands.
     pub(super) appear_as_old_builds: AtomicBool,
 }
 

@@ -1,4 +1,4 @@
-//! Repair of corrupt SSTables from peers, including clusters in which an older build does not support it.
+//! Repair of corrupt SSTables from peers.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,13 +8,11 @@ use std::time::Duration;
 use firn_engine::{Event, EventListener};
 use firn_io::fs::mem::CrashMode;
 use firn_replica::{NodeId, Replicator};
-use firn_sim::client::{Load, LoadSettings};
 use firn_sim::cluster::{Cluster, put};
 use firn_sim::corruption::{Target, files};
-use firn_testkit::size::sized;
 use tokio::time::sleep;
 
-use crate::scenarios::{booted, fill, finish, simulate};
+use crate::scenarios::{booted, fill, simulate};
 
 /// Corrupts a node's largest SSTable at `fifths`/5 of its length and makes the node detect that.
 fn damage(cluster: &Cluster, id: NodeId, fifths: u64) {
@@ -124,65 +122,5 @@ fn s08_bitrot_while_alone() {
         assert_eq!(db.stats().counters.tables_refilled, 1);
         assert!(db.verify().unwrap().is_clean());
         assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
-    });
-}
-
-/// Cuts a node's power and restarts it with another build.
-async fn change_build(cluster: &mut Cluster, id: NodeId, version: u16) {
-    cluster.kill(id, Some(CrashMode::DropUnsynced));
-    cluster.net.set_version(id, version);
-    cluster.start(id).await.unwrap();
-    cluster.wait_for_leader().await.unwrap();
-}
-
-/// A rolling upgrade under load, with one downgrade. Only nodes with the newer build repair each other.
-#[test]
-fn s39_two_builds() {
-    simulate(async {
-        let (mut cluster, leader) = booted(39, 3).await;
-        for id in 1..=3 {
-            cluster.net.set_version(id, 0);
-        }
-        fill(&cluster, leader, 300).await;
-        cluster.settle().await.unwrap();
-        for id in 1..=3 {
-            cluster.node(id).snapshot().await.unwrap();
-        }
-        sleep(Duration::from_secs(2)).await;
-        // Nodes 1 and 2 must repair each other, so their blocks are apart: the key ranges of neighbours share a key.
-        for (id, fifths) in [(1, 1), (2, 3), (3, 2)] {
-            damage(&cluster, id, fifths);
-        }
-        // The scenario lasts minutes, and needs few requests.
-        let settings = LoadSettings {
-            think_ms: sized(1_500, 300),
-            ..LoadSettings::default()
-        };
-        let load = Load::start(&mut cluster, settings);
-        sleep(Duration::from_secs(5)).await;
-        let damaged = |cluster: &Cluster| -> Vec<NodeId> {
-            (1..=3)
-                .filter(|&id| !problems(cluster, id).is_empty())
-                .collect()
-        };
-        assert_eq!(damaged(&cluster), [1, 2, 3], "no peer can serve the range");
-        change_build(&mut cluster, 1, 1).await;
-        assert_eq!(damaged(&cluster), [1, 2, 3]);
-        sleep(Duration::from_secs(5)).await;
-        assert_eq!(damaged(&cluster), [1, 2, 3], "no peer answers the request");
-        change_build(&mut cluster, 2, 1).await;
-        assert_eq!(damaged(&cluster), [1, 2, 3]);
-        sleep(Duration::from_secs(60)).await;
-        assert_eq!(damaged(&cluster), [3], "each has what the other lacks");
-        // Downgrade one node, then upgrade again.
-        change_build(&mut cluster, 1, 0).await;
-        sleep(Duration::from_secs(5)).await;
-        assert_eq!(damaged(&cluster), [3]);
-        change_build(&mut cluster, 1, 1).await;
-        change_build(&mut cluster, 3, 1).await;
-        assert_eq!(damaged(&cluster), [3]);
-        sleep(Duration::from_secs(60)).await;
-        assert_eq!(damaged(&cluster), Vec::<NodeId>::new());
-        finish(cluster, load).await;
     });
 }

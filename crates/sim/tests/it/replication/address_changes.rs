@@ -90,7 +90,7 @@ fn s47_nodes_move() {
                 .announce_address(leader, member_at(other, 3))
                 .await;
             assert!(
-                matches!(outcome, Ok(Some(AddressUpdateResponse::Refused(_)))),
+                matches!(outcome, Ok(AddressUpdateResponse::Refused(_))),
                 "{outcome:?}"
             );
             finish(cluster, load).await;

@@ -496,7 +496,7 @@ fn without_a_majority_there_is_only_the_alarm() {
 }
 
 #[test]
-fn the_comparison_runs_by_itself_at_its_rate_and_leaves_out_an_older_release() {
+fn the_comparison_runs_by_itself_at_its_rate() {
     simulate(async {
         let settings = Settings {
             comparison_interval: 20 * SECOND,
@@ -504,15 +504,13 @@ fn the_comparison_runs_by_itself_at_its_rate_and_leaves_out_an_older_release() {
         };
         let rate = settings.comparison_rate;
         let (cluster, leader) = booted_with(1, 3, settings).await;
-        let older = follower_of(&cluster, leader);
-        cluster.net.set_version(older, 2);
         fill(&cluster, leader, 300).await;
         sleep(30 * SECOND).await;
         let state = cluster.node(leader).comparison();
         let round = state.last.unwrap();
         assert!(state.differences.is_empty());
         assert_eq!(round.entries, 300);
-        assert_eq!(round.absent, [(older, Absence::OlderRelease)].into());
+        assert!(round.absent.is_empty());
         // The clock is the simulator's. No pause follows the last step.
         let simulated_ms = round.finished_ms - round.started_ms;
         assert!(simulated_ms + 500 >= round.bytes * 1000 / rate);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use firn_io::fs::mem::CrashMode;
 use firn_replica::node::LEASE_DEMAND_PERIOD;
-use firn_replica::{Error, NodeId, ReadLevel, Replicator, Timing, formats};
+use firn_replica::{Error, NodeId, ReadLevel, Replicator, Timing};
 use firn_sim::cluster::{Cluster, Settings, put};
 use tokio::time::{Instant, sleep};
 
@@ -141,20 +141,6 @@ fn a_leader_that_has_stopped_asking_for_a_lease_has_none() {
         assert!(pause(&cluster, leader).await < ELECTION);
         let old = cluster.node(leader);
         assert!(old.read_barrier(ReadLevel::Lease).await.is_err());
-    });
-}
-
-#[test]
-fn a_leader_of_an_older_build_always_has_a_lease() {
-    simulate(async {
-        let (cluster, leader) = started(4, 3).await;
-        cluster.net.set_version(leader, formats::NEWEST - 1);
-        sleep(TIMEOUT).await;
-        refuse_all(&cluster, leader);
-        sleep(TIMEOUT * 4 / 5).await;
-        assert_eq!(cluster.leader(), Some(leader));
-        sleep(TIMEOUT).await;
-        assert_ne!(cluster.wait_for_leader().await.unwrap(), leader);
     });
 }
 

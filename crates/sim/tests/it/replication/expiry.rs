@@ -245,39 +245,6 @@ fn expired_keys_are_invisible_to_every_reader() {
     });
 }
 
-/// A leader with the previous build supports only absolute expiry times, which it compares with its wall clock.
-#[test]
-fn an_older_leader_is_sent_expiry_times_based_on_its_clock() {
-    simulate(async {
-        let (mut cluster, leader) = booted(69, 3).await;
-        cluster.net.set_version(leader, 1);
-        let follower = follower_of(&cluster, leader);
-        for (name, ahead) in [-HOUR_MS, HOUR_MS].into_iter().enumerate() {
-            let name = name as u8;
-            set_wall(&cluster, follower, ahead);
-            // The follower restarts after an idle period, so its last known cluster time is stale.
-            cluster.kill(follower, None);
-            sleep(seconds(30)).await;
-            cluster.start(follower).await.unwrap();
-            assert_eq!(cluster.leader(), Some(leader));
-            assert!(
-                try_acquire(&cluster, follower, name, seconds(5)).await,
-                "{ahead}"
-            );
-            assert!(
-                !try_acquire(&cluster, follower, name, seconds(5)).await,
-                "{ahead}"
-            );
-            assert!(is_taken(&cluster, leader, name).await, "{ahead}");
-            sleep(seconds(8)).await;
-            assert!(
-                try_acquire(&cluster, follower, name, seconds(5)).await,
-                "{ahead}"
-            );
-        }
-    });
-}
-
 #[test]
 fn a_learner_knows_cluster_time() {
     simulate(async {

@@ -125,15 +125,6 @@ fn a_follower_of_three_reads_in_one_round_trip() {
     });
 }
 
-#[test]
-fn a_follower_asks_an_older_leader_in_the_old_way() {
-    simulate(async {
-        let (cluster, leader) = distant(3).await;
-        cluster.net.set_version(leader, 7);
-        assert_round_trips(2.0, cluster.node(follower_of(&cluster, leader)), read).await;
-    });
-}
-
 /// Cuts `reader` and the leader off from the others, and checks that the two cannot read.
 async fn assert_no_quorum(cluster: &Cluster, leader: NodeId, reader: NodeId) {
     read(cluster.node(reader)).await;
