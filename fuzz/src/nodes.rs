@@ -55,8 +55,8 @@ pub fn forwarded(data: &[u8]) {
         let encoded = wire::encode_request(&caller, &request, delivery);
         assert!(wire::decode_request(&STORE, &encoded).is_some());
     }
-    if let Some((_, answer)) = wire::decode_answer(data) {
-        assert!(wire::decode_answer(&wire::encode_answer(&answer, false, 0)).is_some());
+    if let Some(answer) = wire::decode_answer(data) {
+        assert!(wire::decode_answer(&wire::encode_answer(&answer, 0)).is_some());
     }
     if let Some(message) = wire::decode_published(data) {
         assert_eq!(
@@ -79,13 +79,9 @@ pub(crate) fn forwarded_seeds() -> Vec<Seed> {
         .watched
         .push(Watched::new(namespace, b"k".to_vec(), Some(SeqNo(7))));
     let id = Slots::default().take().request_id(|| 1);
-    let encode = |is_version_1| {
-        let delivery = Delivery {
-            id: Some(id),
-            is_version_1,
-            ..Delivery::default()
-        };
-        wire::encode_request(&caller, &request, delivery)
+    let delivery = Delivery {
+        id: Some(id),
+        ..Delivery::default()
     };
     let response = CommandResponse {
         reply: b":1\r\n".to_vec(),
@@ -98,13 +94,12 @@ pub(crate) fn forwarded_seeds() -> Vec<Seed> {
         is_sharded: false,
     };
     vec![
-        ("request", encode(false)),
-        ("request_version_1", encode(true)),
+        ("request", wire::encode_request(&caller, &request, delivery)),
         ("unblock", wire::encode_unblock(id)),
-        ("reply", wire::encode_answer(&Ok(Some(response)), false, 0)),
+        ("reply", wire::encode_answer(&Ok(Some(response)), 0)),
         (
             "error",
-            wire::encode_answer(&Err(Error::key_locked().into()), false, 0),
+            wire::encode_answer(&Err(Error::key_locked().into()), 0),
         ),
         ("published", wire::encode_published(message)),
     ]

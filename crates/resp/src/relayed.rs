@@ -16,8 +16,8 @@ pub(super) struct Receiver(pub(super) Weak<Shared>);
 
 /// Sends another node's message to this node's subscribers, and returns their number.
 fn deliver(shared: &Shared, message: Message<'_>) -> usize {
-    // Drop a fake failover announcement here too. The sender may not have refused it, because it runs an earlier
-    // release or has another `sentinel_name`.
+    // Drop a fake failover announcement here too. The sender may not have refused it, because it has another
+    // `sentinel_name`.
     if shared.is_reserved(message) {
         0
     } else {

@@ -205,7 +205,7 @@ pub struct Multi {
     /// Inside `EXEC`, on a node: the number of receivers that the current `PUBLISH` had.
     pub(crate) receivers: usize,
     /// Inside `EXEC`: for each remaining connection or server command, the events that must be published after that
-    /// command's message. A leader of release 0.1.3 does not report this order, so all its events are published first.
+    /// command's message.
     pub(crate) later_events: VecDeque<Vec<Event>>,
 }
 

@@ -14,8 +14,7 @@ pub use firn_redis::state::parameters;
 pub use firn_redis::syntax::{args, glob, hash_slot, number};
 pub use firn_redis::{
     CommandList, CommandRequest, CommandResponse, DATABASES, DataCommand, DataHandler, Form,
-    Watched, database_name, encode_published, error, import, int, reclaim, reply, script, search,
-    table,
+    Watched, database_name, error, import, int, reclaim, reply, script, search, table,
 };
 
 pub use crate::request::command::connection::ConnectionContext as Context;

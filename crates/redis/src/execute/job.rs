@@ -523,7 +523,7 @@ impl CommandJob {
             .clone()
             .filter(is_needed)
             .filter(|_| !self.run.is_duplicate);
-        let Some((delivery @ Delivery { id: Some(id), .. }, replies)) = dedup else {
+        let Some((Delivery { id: Some(id), .. }, replies)) = dedup else {
             return Ok(());
         };
         let answer = self.take_answer();
@@ -534,7 +534,7 @@ impl CommandJob {
         } else {
             Missing::LastReply
         };
-        let cached = stored_reply::encode(&answer, delivery.is_version_1, &missing);
+        let cached = stored_reply::encode(&answer, &missing);
         self.run.answer = Some(answer);
         let value = id.value(&cached);
         let write = PendingWrite {

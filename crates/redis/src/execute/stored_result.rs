@@ -60,7 +60,7 @@ impl ResultRow {
         let mut response = CommandResponse::default();
         if !stored.reply.is_empty() {
             let damaged = || Error::new(Code::Corruption, "the stored reply cannot be decoded");
-            let (_, answer) = wire::decode_answer_to(request, &stored.reply).ok_or_else(damaged)?;
+            let answer = wire::decode_answer_to(request, &stored.reply).ok_or_else(damaged)?;
             response = answer?.ok_or_else(damaged)?;
         }
         let versions = stored.versions.resolve(row.version);
@@ -165,7 +165,7 @@ fn encode_without_events(answer: &mut AttemptResult) -> Vec<u8> {
     if let Ok(Some(response)) = answer {
         events = std::mem::take(&mut response.events);
     }
-    let encoded = wire::encode_answer(answer, false, 0);
+    let encoded = wire::encode_answer(answer, 0);
     if let Ok(Some(response)) = answer {
         response.events = events;
     }

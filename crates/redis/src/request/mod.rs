@@ -164,11 +164,6 @@ impl CommandRequest {
         self.size() > INLINE_WRITE_BYTES || self.scans()
     }
 
-    /// Whether nodes before format version 9 cannot decode the request.
-    pub fn is_extended(&self) -> bool {
-        self.batch().is_some() || self.result_slot.is_some()
-    }
-
     /// A request with the same client state and other commands.
     pub fn with_commands(&self, commands: CommandList) -> Self {
         Self {
@@ -312,6 +307,4 @@ pub struct Delivery {
     pub id: Option<RequestId>,
     /// Whether this is a retry, so that an earlier attempt may still be running on another node.
     pub is_retry: bool,
-    /// Whether the request has version 1 of the wire format.
-    pub is_version_1: bool,
 }

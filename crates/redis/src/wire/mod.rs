@@ -1,7 +1,4 @@
 //! The format of the messages that the service sends between nodes. `docs/peer-protocol.md` describes it.
-//!
-//! A leader that does not support version 2 of requests refuses them with a version 1 answer. The follower then falls
-//! back to version 1.
 
 pub(crate) mod stored_reply;
 
@@ -44,12 +41,11 @@ const IS_BLOCKING: u8 = 16;
 const HAS_ID: u8 = 32;
 /// Each watched key is followed by [`Watched::absent_at`]. From format version 6.
 const HAS_ABSENT_AT: u8 = 64;
-/// The commands are followed by [`Watched::stream`] of each watched key. A leader of an earlier release refuses such a
-/// request, and the sender then runs the request itself.
+/// The commands are followed by [`Watched::stream`] of each watched key.
 const HAS_STREAM_DIGESTS: u8 = 128;
 
-/// The first version of requests and answers.
-pub const VERSION_1: u8 = 1;
+/// The oldest version of answers. Only the stored replies of earlier releases have it.
+const OLDEST_ANSWER_VERSION: u8 = 1;
 /// The second byte of an answer.
 const ANSWER_REPLY: u8 = 0;
 const ANSWER_ABORTED: u8 = 1;
@@ -90,7 +86,7 @@ pub fn encode_unblock(id: RequestId) -> Vec<u8> {
     out
 }
 
-/// Encodes one message as a call that every build understands.
+/// Encodes one message as a call of its own.
 pub fn encode_published(message: Message<'_>) -> Vec<u8> {
     let mut out = vec![PUBLISHED];
     put_bytes(&mut out, message.channel);
@@ -105,8 +101,7 @@ pub fn decode_published(message: &[u8]) -> Option<Message<'_>> {
     Some(Message {
         channel: r.bytes()?,
         text: r.bytes()?,
-        // Older builds have no sharded messages and omit this byte.
-        is_sharded: r.u8() == Some(1),
+        is_sharded: r.u8()? == 1,
     })
 }
 
@@ -134,8 +129,7 @@ pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Deliv
         .watched
         .iter()
         .any(|watched| watched.absent_at.is_some());
-    let mut streams = request.watched.iter().filter_map(|watched| watched.stream);
-    let has_digests = !delivery.is_version_1 && streams.next().is_some();
+    let has_digests = request.watched.iter().any(|it| it.stream.is_some());
     let flags = [
         (has_absent_at, HAS_ABSENT_AT),
         (has_digests, HAS_STREAM_DIGESTS),
@@ -144,38 +138,32 @@ pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Deliv
         (delivery.is_retry, IS_RETRY),
         (request.form == Form::Pipeline, IS_PIPELINE),
         (request.blocking.is_some(), IS_BLOCKING),
-        (delivery.id.is_some() && !delivery.is_version_1, HAS_ID),
+        (delivery.id.is_some(), HAS_ID),
     ];
     let flags = flags
         .iter()
         .filter(|(is_set, _)| *is_set)
         .fold(0, |all, (_, flag)| all | flag);
     let mut out = Vec::with_capacity(128 + request.size());
-    if delivery.is_version_1 {
-        put_u8(&mut out, VERSION_1);
-        caller.encode(&mut out);
-        put_u8(&mut out, flags);
+    out.extend([VERSION, flags]);
+    if let Some(id) = delivery.id {
+        id.encode(&mut out);
+    }
+    if request.blocking.is_some() {
+        caller.encode_with_stamp(&mut out);
     } else {
-        out.extend([VERSION, flags]);
-        if let Some(id) = delivery.id {
-            id.encode(&mut out);
-        }
-        if request.blocking.is_some() {
-            caller.encode_with_stamp(&mut out);
-        } else {
-            caller.encode_with_rules(&mut out);
-        }
-        put_bytes(
+        caller.encode_with_rules(&mut out);
+    }
+    put_bytes(
+        &mut out,
+        request.namespace.as_deref().unwrap_or_default().as_bytes(),
+    );
+    if let Some(blocking) = request.blocking {
+        put_varint_u64(
             &mut out,
-            request.namespace.as_deref().unwrap_or_default().as_bytes(),
+            blocking.since_ms.map_or(0, |since| since.saturating_add(1)),
         );
-        if let Some(blocking) = request.blocking {
-            put_varint_u64(
-                &mut out,
-                blocking.since_ms.map_or(0, |since| since.saturating_add(1)),
-            );
-            put_duration(&mut out, blocking.limit);
-        }
+        put_duration(&mut out, blocking.limit);
     }
     put_u8(&mut out, if request.proto == Proto::V3 { 3 } else { 2 });
     put_u8(&mut out, request.db as u8);
@@ -205,13 +193,7 @@ pub fn encode_request(caller: &Caller, request: &CommandRequest, delivery: Deliv
         put_varint_u64(&mut out, watched.stream.map_or(0, |stream| stream.digest));
         put_varint_u64(&mut out, watched.stream.map_or(0, |stream| stream.since.0));
     }
-    if delivery.is_version_1
-        && let Some(id) = delivery.id
-    {
-        id.encode(&mut out);
-    }
-    // A leader of an earlier release refuses a request with these trailing fields. The sender then runs it itself.
-    if request.is_extended() {
+    if request.batch().is_some() || request.result_slot.is_some() {
         put_optional(&mut out, request.batch());
         put_optional(&mut out, request.result_slot.as_deref());
     }
@@ -234,28 +216,21 @@ pub fn decode_request(
     let mut r = Reader::new(bytes);
     let mut request = CommandRequest::of(CommandList::default());
     let mut delivery = Delivery::default();
-    let (caller, flags) = match r.u8()? {
-        VERSION_1 => {
-            delivery.is_version_1 = true;
-            (Caller::decode(&mut r, false)?, r.u8()?)
-        }
-        VERSION => {
-            let flags = r.u8()?;
-            if flags & HAS_ID != 0 {
-                delivery.id = Some(RequestId::decode(&mut r)?);
-            }
-            let caller = Caller::decode(&mut r, true)?;
-            let namespace = std::str::from_utf8(r.bytes()?).ok()?;
-            request.namespace = (!namespace.is_empty()).then(|| namespace.to_owned());
-            if flags & IS_BLOCKING != 0 {
-                let since_ms = r.varint_u64()?.checked_sub(1);
-                let limit = duration(&mut r)?;
-                request.blocking = Some(Blocking { since_ms, limit });
-            }
-            (caller, flags)
-        }
-        _ => return None,
-    };
+    if r.u8()? != VERSION {
+        return None;
+    }
+    let flags = r.u8()?;
+    if flags & HAS_ID != 0 {
+        delivery.id = Some(RequestId::decode(&mut r)?);
+    }
+    let caller = Caller::decode(&mut r)?;
+    let namespace = std::str::from_utf8(r.bytes()?).ok()?;
+    request.namespace = (!namespace.is_empty()).then(|| namespace.to_owned());
+    if flags & IS_BLOCKING != 0 {
+        let since_ms = r.varint_u64()?.checked_sub(1);
+        let limit = duration(&mut r)?;
+        request.blocking = Some(Blocking { since_ms, limit });
+    }
     request.form = match flags & (IS_TRANSACTION | IS_PIPELINE) {
         0 => Form::Single,
         IS_TRANSACTION => Form::Transaction,
@@ -317,10 +292,7 @@ pub fn decode_request(
             }
         }
     }
-    if delivery.is_version_1 && !r.is_empty() {
-        delivery.id = Some(RequestId::decode(&mut r)?);
-    }
-    if !delivery.is_version_1 && !r.is_empty() {
+    if !r.is_empty() {
         if let Some(batch) = Option::get(&mut r)? {
             request.payload = Payload::Batch(Arc::new(batch));
         }
@@ -331,10 +303,10 @@ pub fn decode_request(
 }
 
 /// Encodes an answer, without the events of `omitted_class`.
-pub fn encode_answer(answer: &AttemptResult, is_version_1: bool, omitted_class: u32) -> Vec<u8> {
+pub fn encode_answer(answer: &AttemptResult, omitted_class: u32) -> Vec<u8> {
     const USUAL_BYTES: usize = 64;
     let mut out = Vec::with_capacity(USUAL_BYTES);
-    put_u8(&mut out, if is_version_1 { VERSION_1 } else { VERSION });
+    put_u8(&mut out, VERSION);
     match answer {
         Ok(None) => put_u8(&mut out, ANSWER_NOT_RUN),
         Ok(Some(response)) if response.is_aborted => put_u8(&mut out, ANSWER_ABORTED),
@@ -426,8 +398,8 @@ fn encode_error(out: &mut Vec<u8>, error: &Error) {
 
 /// Like [`decode_answer`], but also decodes the results of a key/value batch. It needs `request`, because the answer
 /// itself does not say whether it belongs to a batch.
-pub fn decode_answer_to(request: &CommandRequest, bytes: &[u8]) -> Option<(u8, AttemptResult)> {
-    let (version, mut answer) = decode_answer(bytes)?;
+pub fn decode_answer_to(request: &CommandRequest, bytes: &[u8]) -> Option<AttemptResult> {
+    let mut answer = decode_answer(bytes)?;
     if request.batch().is_some()
         && let Ok(Some(response)) = &mut answer
     {
@@ -437,15 +409,15 @@ pub fn decode_answer_to(request: &CommandRequest, bytes: &[u8]) -> Option<(u8, A
             response.found.push(Found::get(&mut reader)?);
         }
     }
-    Some((version, answer))
+    Some(answer)
 }
 
-/// Returns the version of an answer, and the answer.
-pub fn decode_answer(bytes: &[u8]) -> Option<(u8, AttemptResult)> {
+/// Returns `None` for malformed input.
+pub fn decode_answer(bytes: &[u8]) -> Option<AttemptResult> {
     let mut r = Reader::new(bytes);
-    let version = r
-        .u8()
-        .filter(|version| (VERSION_1..=VERSION).contains(version))?;
+    if !(OLDEST_ANSWER_VERSION..=VERSION).contains(&r.u8()?) {
+        return None;
+    }
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let answer = match r.u8()? {
         kind @ (ANSWER_REPLY | ANSWER_BLOCKED) => {
@@ -507,7 +479,7 @@ pub fn decode_answer(bytes: &[u8]) -> Option<(u8, AttemptResult)> {
         ANSWER_FENCED => Err(CommandError::Fenced(Box::new(Wire::get(&mut r)?))),
         _ => return None,
     };
-    r.is_empty().then_some((version, answer))
+    r.is_empty().then_some(answer)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The missing version is not known before the commit. But the answer is the next operation of the batch, so its own
-//! version is one higher. Earlier releases take the third form for the first.
+//! version is one higher.
 
 use firn_replica::wire::{Reader, Wire};
 use firn_store::dedup::MAX_REPLY_BYTES;
@@ -29,8 +29,8 @@ pub(crate) enum Missing {
     Versions(WrittenVersions),
 }
 
-pub(crate) fn encode(answer: &AttemptResult, is_version_1: bool, missing: &Missing) -> Vec<u8> {
-    let encoded = wire::encode_answer(answer, is_version_1, notify::COMMAND);
+pub(crate) fn encode(answer: &AttemptResult, missing: &Missing) -> Vec<u8> {
+    let encoded = wire::encode_answer(answer, notify::COMMAND);
     if encoded.len() > MAX_REPLY_BYTES {
         return Vec::new();
     }
@@ -54,7 +54,7 @@ pub(crate) fn decode(
         HAS_VERSIONS => (Missing::Versions(Wire::get(&mut reader)?), reader.rest()),
         _ => (Missing::Nothing, stored),
     };
-    let (_, mut answer) = wire::decode_answer_to(request, encoded)?;
+    let mut answer = wire::decode_answer_to(request, encoded)?;
     if let Ok(Some(response)) = &mut answer {
         match missing {
             Missing::Nothing => {}

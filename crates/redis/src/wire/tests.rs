@@ -45,7 +45,7 @@ async fn commands_run_alone_and_as_a_transaction() {
 }
 
 #[tokio::test]
-async fn a_request_round_trips_in_both_versions() {
+async fn a_request_round_trips() {
     let redis = redis();
     let grants = vec![Grant::parse("write:default/a%20b").unwrap()];
     let caller = Caller::of(
@@ -76,49 +76,42 @@ async fn a_request_round_trips_in_both_versions() {
     sent.proto = Proto::V3;
     sent.is_stale = true;
     let id = Some(Slots::default().take().request_id(|| 7));
-    for is_version_1 in [true, false] {
-        let delivery = Delivery {
-            id: id.filter(|_| !is_version_1),
-            is_retry: true,
-            is_version_1,
-        };
-        if !is_version_1 {
-            sent.form = Form::Pipeline;
-            sent.namespace = Some("app".into());
-            sent.blocking = Some(Blocking {
-                since_ms: Some(0),
-                limit: Duration::MAX,
-            });
-        }
-        let bytes = encode_request(&caller, &sent, delivery);
-        let (decoded_caller, got, delivered) = decode_request(&redis.store, &bytes).unwrap();
-        assert_eq!(format!("{:?}", got.unwrap()), format!("{sent:?}"));
-        assert_eq!(
-            (decoded_caller.name(), decoded_caller.has_rules(), delivered),
-            ("ada", !is_version_1, delivery)
-        );
-        assert_eq!(
-            matches!(decode_header(&bytes), Header::MayWait(_)),
-            !is_version_1
-        );
+    let delivery = Delivery { id, is_retry: true };
+    sent.form = Form::Pipeline;
+    sent.namespace = Some("app".into());
+    sent.blocking = Some(Blocking {
+        since_ms: Some(0),
+        limit: Duration::MAX,
+    });
+    let bytes = encode_request(&caller, &sent, delivery);
+    let (decoded_caller, got, delivered) = decode_request(&redis.store, &bytes).unwrap();
+    assert_eq!(format!("{:?}", got.unwrap()), format!("{sent:?}"));
+    assert_eq!(
+        (
+            decoded_caller.name(),
+            &decoded_caller.user().unwrap().commands[..],
+            delivered
+        ),
+        ("ada", &["-get".to_owned()][..], delivery)
+    );
+    assert!(matches!(decode_header(&bytes), Header::MayWait(_)));
+    assert!(
+        decoded_caller
+            .scope("default")
+            .need(Right::Write, b"a b")
+            .is_ok()
+    );
+    assert!(
+        decoded_caller
+            .scope("default")
+            .need(Right::Write, b"b")
+            .is_err()
+    );
+    for cut in 0..bytes.len() {
         assert!(
-            decoded_caller
-                .scope("default")
-                .need(Right::Write, b"a b")
-                .is_ok()
+            decode_request(&redis.store, &bytes[..cut]).is_none(),
+            "{cut}"
         );
-        assert!(
-            decoded_caller
-                .scope("default")
-                .need(Right::Write, b"b")
-                .is_err()
-        );
-        for cut in 0..bytes.len() {
-            assert!(
-                decode_request(&redis.store, &bytes[..cut]).is_none(),
-                "{cut}"
-            );
-        }
     }
     // The watched key's namespace no longer exists.
     sent.watched[0].ns = redis.namespace_or_create(ADMIN, "db4").unwrap();
@@ -158,9 +151,12 @@ fn an_answer_round_trips() {
         Err(CommandError::Error("ERR no".into())),
         Err(failed.into()),
     ] {
-        let bytes = encode_answer(&sent, false, 0);
-        let got = decode_answer(&bytes).unwrap().1;
-        assert_eq!(format!("{got:?}"), format!("{sent:?}"));
+        let bytes = encode_answer(&sent, 0);
+        let stored_earlier = [&[OLDEST_ANSWER_VERSION], &bytes[1..]].concat();
+        for bytes in [&bytes, &stored_earlier] {
+            let got = decode_answer(bytes).unwrap();
+            assert_eq!(format!("{got:?}"), format!("{sent:?}"));
+        }
         for cut in 0..bytes.len() {
             assert!(decode_answer(&bytes[..cut]).is_none(), "{cut}");
         }
@@ -170,23 +166,15 @@ fn an_answer_round_trips() {
 #[test]
 fn requests_have_golden_bytes() {
     let id = Some(Slots::default().take().request_id(|| 7));
-    let encode = |is_version_1| {
-        let delivery = Delivery {
-            id,
-            is_retry: false,
-            is_version_1,
-        };
-        encode_request(
-            &Caller::UNRESTRICTED,
-            &request_of(&[&["incr", "n"]]),
-            delivery,
-        )
+    let delivery = Delivery {
+        id,
+        is_retry: false,
     };
+    let request = request_of(&[&["incr", "n"]]);
     let id = b"\x07\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0";
     let body = b"\x02\0\0\0\0\0\0\0\x01\x02\x04incr\x01n";
-    assert_eq!(encode(true), [&b"\x01\0\0"[..], body, id].concat());
     assert_eq!(
-        encode(false),
+        encode_request(&Caller::UNRESTRICTED, &request, delivery),
         [&b"\x02\x20"[..], id, b"\0\0", body].concat()
     );
 }

@@ -9,7 +9,6 @@ use firn_replica::NodeId;
 use firn_replica::message::{Request, Response};
 use firn_replica::transport::{Class, Peer, Transport};
 use firn_service::budget::{Budget, Charge, Table};
-use firn_service::redis::encode_published;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{Notify, oneshot};
@@ -31,8 +30,6 @@ const GRACE: Duration = Duration::from_secs(10);
 /// The interval between heartbeats, while the link is up and while it is down.
 const HEARTBEAT: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_millis(100);
-/// The first protocol version that has calls.
-const CALL_VERSION: u16 = 2;
 
 #[derive(Debug)]
 struct Queued {
@@ -173,11 +170,6 @@ impl Link {
     /// Makes one call for `batch`, and updates the state of the link. Returns `None` if there is no answer.
     async fn call(&self, body: Vec<u8>, batch: &mut [Queued]) -> Option<Bytes> {
         let peer = self.state.lock().peer.clone();
-        let version = self.transport.negotiated_version(peer.id);
-        if version.is_some_and(|version| version < CALL_VERSION) {
-            self.set_down(batch);
-            return None;
-        }
         let stall = STALL + Duration::from_millis((body.len() / BYTES_PER_MS) as u64);
         let request = Request::Forward(body.into()).encode().into();
         let mut call = self
@@ -210,6 +202,7 @@ impl Link {
         let Some(answer) = self.call(call, &mut batch).await else {
             return 0;
         };
+        // A node without a RESP front end refuses the call. It has no subscribers that could miss a message.
         if let Some((setting, answers)) = wire::decode(&answer) {
             notifications.adopt(setting);
             self.state.lock().is_standby = answers.get(items.len()) == Some(&&*standby);
@@ -218,23 +211,8 @@ impl Link {
                     let _ = waiting.send(answer.slice_ref(body));
                 }
             }
-            return items.iter().map(|item| item.messages).sum();
         }
-        // An older build has refused the call. It takes one message per call, and answers no questions.
-        let mut confirmed = 0;
-        for item in &items {
-            let Some(wire::Query::Publish(messages)) = wire::Query::decode(&item.body) else {
-                continue;
-            };
-            for message in messages {
-                let answer = self.call(encode_published(message), &mut batch).await;
-                if answer.is_none() {
-                    return confirmed;
-                }
-                confirmed += 1;
-            }
-        }
-        confirmed
+        items.iter().map(|item| item.messages).sum()
     }
 
     /// The task that sends the link's items. It begins with a heartbeat, which fetches the other node's value of

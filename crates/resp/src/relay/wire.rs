@@ -73,7 +73,7 @@ pub(crate) fn encode_sentinel_address(node: NodeId, address: &str) -> Vec<u8> {
     out
 }
 
-/// Decodes what [`encode_sentinel_address`] has encoded. `None` for the empty answer of an older build.
+/// Decodes what [`encode_sentinel_address`] has encoded. `None` if the answer is malformed.
 pub(crate) fn decode_sentinel_address(answer: &[u8]) -> Option<(NodeId, &str)> {
     let mut r = Reader::new(answer);
     let node = r.varint_u64()?;

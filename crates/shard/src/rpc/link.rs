@@ -55,8 +55,6 @@ pub struct Link {
     pub(crate) catalog_version: u64,
     /// Until this monotonic time, its format version is assumed to be too old for receipts.
     pub(crate) lacks_receipts_until: Duration,
-    /// Until this monotonic time, its release is assumed to be too old for requests that name their client.
-    pub(super) lacks_clients_until: Duration,
     /// The last reading of its clocks.
     pub(crate) clocks: Option<ClockReading>,
 }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::members::list::{ShardMember, unavailable};
 use crate::rpc::Rpc;
-use crate::rpc::erased::{AnyCall, AnyValue, downcast, unknown_call};
+use crate::rpc::erased::{AnyCall, AnyValue, downcast};
 use crate::rpc::message::{Call, Header, WITH_CLIENT, encode_request, kind, split_response};
 use crate::rpc::outage::LeaderCall;
 use crate::rpc::transport::{ShardPeer, ShardTransport};
@@ -300,8 +300,7 @@ impl Rpc {
             let now = self.store.clock().monotonic();
             self.link(peer.shard, |link| *link.unanswered_since.get_or_insert(now));
             let mut request = call.encode(identity.shard);
-            let client = self.client_for(peer.shard);
-            if let Some(client) = client {
+            if let Some(client) = RemoteClient::current() {
                 request = client.wrap(&WITH_CLIENT, &request);
             }
             // Wait longer than the receiver, whose own timeout yields a more exact error.
@@ -335,11 +334,6 @@ impl Rpc {
                 }
                 Err(error) => (None, Err(unknown(&error))),
             };
-            if client.is_some() && result.as_ref().is_err_and(|error| *error == unknown_call()) {
-                let until = self.store.clock().monotonic() + RemoteClient::UNSUPPORTED_PERIOD;
-                self.link(peer.shard, |link| link.lacks_clients_until = until);
-                return self.send_to_node(peer, call, may_give_up).await;
-            }
             let result = result.map_err(|error| match error.code {
                 Code::ShuttingDown => not_served(format!("node {} is shutting down", peer.node)),
                 _ => error,
@@ -354,14 +348,6 @@ impl Rpc {
             self.update_link(peer, header, has_failed);
             result
         })
-    }
-
-    /// The client of the running request, if a call to this shard should name it.
-    fn client_for(&self, shard: ShardId) -> Option<RemoteClient> {
-        let client = RemoteClient::current()?;
-        let is_supported =
-            self.store.clock().monotonic() >= self.link(shard, |link| link.lacks_clients_until);
-        is_supported.then_some(client)
     }
 
     /// Waits until `peer` is silent and another node leads its shard. Makes that leader the target of the next call.

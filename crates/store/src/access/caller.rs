@@ -20,7 +20,7 @@ const NODE: &str = "node:";
 /// The first byte of an encoded caller.
 const UNRESTRICTED_TAG: u8 = 0;
 const USER_TAG: u8 = 1;
-/// A user whose list of channels holds its stamp instead. Earlier releases read it like [`USER_TAG`].
+/// A user whose list of channels holds its stamp instead. Release 0.1.5 reads it like [`USER_TAG`].
 const STAMPED_USER_TAG: u8 = 2;
 
 /// Identifies one state of the stored users. It is the same on all nodes and shards that have that state.
@@ -138,29 +138,19 @@ impl Caller {
             .is_some_and(|identity| &*identity.name == NODE)
     }
 
-    /// Encodes the name and grants for another node, which trusts this node.
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    /// Encodes the name, grants, command rules and channel patterns for another node, which trusts this node.
+    pub fn encode_with_rules(&self, out: &mut Vec<u8>) {
         let Some(identity) = &self.0 else {
             return put_u8(out, UNRESTRICTED_TAG);
         };
         put_u8(out, USER_TAG);
         identity.encode(out);
-    }
-
-    /// Like [`Caller::encode`], followed by the user's command rules and channel patterns.
-    pub fn encode_with_rules(&self, out: &mut Vec<u8>) {
-        self.encode(out);
-        for rules in self
-            .user()
-            .iter()
-            .flat_map(|user| [&user.commands, &user.channels])
-        {
-            put_texts(out, rules);
-        }
+        put_texts(out, &identity.user.commands);
+        put_texts(out, &identity.user.channels);
     }
 
     /// Like [`Caller::encode_with_rules`], for a blocking command. That uses no channels, so the stamp takes their
-    /// place. A new field would make earlier releases refuse the request.
+    /// place. A new field would make release 0.1.5 refuse the request.
     pub fn encode_with_stamp(&self, out: &mut Vec<u8>) {
         let (Some(identity), Some(stamp)) = (&self.0, self.users_stamp()) else {
             return self.encode_with_rules(out);
@@ -171,8 +161,8 @@ impl Caller {
         put_texts(out, &[stamp.to_string()]);
     }
 
-    /// Reads what [`Caller::encode`] or one of its variants wrote.
-    pub fn decode(r: &mut Reader<'_>, has_rules: bool) -> Option<Self> {
+    /// Reads what [`Caller::encode_with_rules`] or [`Caller::encode_with_stamp`] wrote.
+    pub fn decode(r: &mut Reader<'_>) -> Option<Self> {
         let tag = r.u8()?;
         if tag == UNRESTRICTED_TAG {
             return Some(Self::UNRESTRICTED);
@@ -184,10 +174,7 @@ impl Caller {
         });
         let grants = grants.collect::<Option<_>>()?;
         let mut user = User::default();
-        for rules in [&mut user.commands, &mut user.channels]
-            .into_iter()
-            .filter(|_| has_rules)
-        {
+        for rules in [&mut user.commands, &mut user.channels] {
             for _ in 0..r.varint_u64()? {
                 rules.push(std::str::from_utf8(r.bytes()?).ok()?.to_owned());
             }
@@ -203,14 +190,6 @@ impl Caller {
     #[inline]
     pub fn user(&self) -> Option<&User> {
         self.0.as_ref().map(|identity| &*identity.user)
-    }
-
-    /// Whether the user has command rules or channel patterns that apply. [`Caller::encode`] omits both.
-    #[inline]
-    pub fn has_rules(&self) -> bool {
-        self.user().is_some_and(|user| {
-            !user.commands.is_empty() || !user.channels.is_empty() && !self.has_all_channels()
-        })
     }
 
     /// Whether the caller may use every channel without a pattern.
@@ -333,7 +312,7 @@ mod tests {
         let mut bytes = Vec::new();
         caller.encode_with_stamp(&mut bytes);
         assert_eq!(bytes, b"\x02\x03ada\x01\x04read\x01\x06+blpop\x01\x0242");
-        let decoded = Caller::decode(&mut Reader::new(&bytes), true).unwrap();
+        let decoded = Caller::decode(&mut Reader::new(&bytes)).unwrap();
         assert_eq!(decoded.users_stamp(), Some(42));
         assert!(decoded.covers(&caller) && decoded.user().unwrap().channels.is_empty());
     }

@@ -1,7 +1,5 @@
 //! Sends the user and the deadline of a request to another node, so that its admission queues can apply them.
 
-use std::time::Duration;
-
 use firn_replica::cancellation::Cancellation;
 use firn_replica::wire::{Reader, Wire as _};
 use firn_replica::wire_struct;
@@ -20,10 +18,6 @@ pub struct RemoteClient {
 wire_struct!(RemoteClient { user, timeout_ms });
 
 impl RemoteClient {
-    /// A node of an older release rejects messages that carry a `RemoteClient`. After such a rejection, messages are
-    /// sent to that node without one for this long.
-    pub const UNSUPPORTED_PERIOD: Duration = Duration::from_secs(10);
-
     /// The client of the running request. `None` if it is the default user, and has stated no deadline.
     pub fn current() -> Option<Self> {
         let client = Cancellation::current();
@@ -60,6 +54,8 @@ impl RemoteClient {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

@@ -86,37 +86,10 @@ async fn a_burst_reaches_every_node_in_order_and_a_lost_node_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: cargo xtask test"]
-async fn a_node_of_an_earlier_release_gets_every_message_in_order() {
-    let cluster = Store::three_nodes().await;
-    let mut clients = on_every_node(&cluster, "PING").await;
-    // Such a node takes single messages, and refuses calls that it does not know with an error of version 1.
-    let received = Arc::new(Mutex::new(Vec::new()));
-    let calls = Arc::clone(&received);
-    cluster
-        .node(2)
-        .node()
-        .set_call_handler(Arc::new(move |call: Bytes| {
-            let is_message = call[0] == 0xff;
-            calls.lock().extend(is_message.then_some(call));
-            let answer: &[u8] = if is_message { b"" } else { b"\x01\x03" };
-            Box::pin(std::future::ready(Some(Bytes::from_static(answer))))
-        }));
-    drop(on_every_node(&cluster, "PING").await);
-    let lines: Vec<_> = (1_000..3_000).map(|n| format!("PUBLISH c {n}")).collect();
-    let lines: Vec<_> = lines.iter().map(String::as_str).collect();
-    clients[0].pipeline(&lines).await;
-    let call = |n| Bytes::from([b"\xff\x01c\x04", format!("{n}\0").as_bytes()].concat());
-    assert_eq!(*received.lock(), Vec::from_iter((1_000..3_000).map(call)));
-    assert_eq!(clients[0].line("PUBSUB NUMPAT").await, Reply::Int(0));
-    assert_eq!(dropped_messages(&mut clients[0]).await, 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn the_messages_of_a_transaction_share_calls() {
     let cluster = Store::three_nodes().await;
     let mut listeners = on_every_node(&cluster, "SUBSCRIBE news").await;
-    // This node refuses calls like one of an earlier release. It counts those that have messages.
+    // This node refuses calls like one without a RESP listener. It counts those that have messages.
     let calls = Arc::new(Mutex::new(0));
     let counted = Arc::clone(&calls);
     cluster

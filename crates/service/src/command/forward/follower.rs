@@ -29,8 +29,6 @@ const FIRST_LEADER: NodeId = 2;
 pub(super) enum Fate {
     /// The leader answers.
     Answered(AttemptResult),
-    /// A leader that knows only version 1 of the wire format answers.
-    AnsweredByOldBuild(AttemptResult),
     /// The leader answers with bytes that are no answer.
     Garbled,
     /// No leader gets the request.
@@ -101,17 +99,16 @@ impl Follower {
         let (_, request, delivery) = wire::decode_request(&self.log, message).unwrap();
         let mut state = self.state.lock();
         state.sent.push((request.unwrap(), delivery));
-        let encode = |answer, is_version_1| wire::encode_answer(&answer, is_version_1, 0);
+        let encode = |answer| wire::encode_answer(&answer, 0);
         match state.fates.pop_front().expect("one request too many") {
-            Fate::Answered(answer) => return Ok(Some(encode(answer, false).into())),
-            Fate::AnsweredByOldBuild(answer) => return Ok(Some(encode(answer, true).into())),
+            Fate::Answered(answer) => return Ok(Some(encode(answer).into())),
             Fate::Garbled => return Ok(Some(Bytes::from_static(b"garbled"))),
             Fate::Undelivered => return Ok(None),
             Fate::Reset => return Err(Error::Unknown("the connection was reset".into())),
             Fate::LostBeforeCommit => {}
             Fate::LostAfterCommit(answer) => {
                 let id = delivery.id.unwrap();
-                let value = id.value(&encode(answer, false));
+                let value = id.value(&encode(answer));
                 let entry = (&id.key()[..], &value[..]);
                 let stored = self
                     .log

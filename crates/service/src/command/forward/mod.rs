@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,10 +17,7 @@ use firn_api::code::Code;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::execute::local::Origin;
-use firn_redis::request::multi::CommandList;
-use firn_redis::request::{
-    AttemptResult, CommandRequest, CommandResponse, Delivery, Form, Payload,
-};
+use firn_redis::request::{AttemptResult, CommandRequest, CommandResponse, Delivery, Form};
 use firn_redis::{Redis, wire};
 use firn_replica::cancellation::shielded;
 use firn_replica::receipts::SETTLE_LIMIT;
@@ -41,8 +37,6 @@ const MIN_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// A request is refused after this many unanswered attempts, because the request itself may be causing the failures.
 const MAX_LOST_ATTEMPTS: u32 = 8;
-/// How long to send version 1 requests to a leader that has rejected version 2, in milliseconds.
-const OLD_LEADER_MS: u64 = 2_000;
 
 /// Maximum requests of one node that wait for data at the leader. Each takes one of the 4,096 requests that a node may
 /// have in flight to another. Further clients wait on their own node.
@@ -80,10 +74,6 @@ pub(crate) struct Forwarder {
     redis: Arc<Redis>,
     pub(crate) slots: Slots,
     remote_waits: Semaphore,
-    /// Until this monotonic time, in milliseconds, the leader is assumed to understand only version 1 of requests.
-    old_leader_until_ms: AtomicU64,
-    /// Until this monotonic time, in milliseconds, the leader is assumed not to understand the `WITH_CLIENT` prefix.
-    lacks_clients_until_ms: AtomicU64,
     /// The requests of other nodes that may wait for data here, or run scripts.
     pub(crate) waiting: Mutex<BTreeMap<RequestId, Arc<Unblock>>>,
 }
@@ -95,8 +85,6 @@ impl Forwarder {
             redis: Arc::clone(redis),
             slots: Slots::default(),
             remote_waits: Semaphore::new(MAX_REMOTE_WAITS),
-            old_leader_until_ms: AtomicU64::default(),
-            lacks_clients_until_ms: AtomicU64::default(),
             waiting: Mutex::default(),
         })
     }
@@ -166,31 +154,25 @@ impl Forwarder {
             let can_dedup = node.db().format_level() >= dedup::FORMAT_VERSION;
             let delivery = Delivery {
                 id: can_dedup.then(|| slot.request_id(|| self.store.random())),
-                is_version_1: self.now_ms() < self.old_leader_until_ms.load(Ordering::Relaxed),
                 ..Delivery::default()
             };
-            let sendable = if delivery.is_version_1 {
-                self.for_old_leader(caller, request)
-            } else {
-                Some(Arc::clone(request))
-            };
-            let sent = sendable.as_ref().unwrap_or(request);
-            let has_script = sent.commands().scripts().next().is_some();
+            let has_script = request.commands().scripts().next().is_some();
             let script_term = has_script.then(|| node.status().term);
             let sent_at = self.store.clock().monotonic();
-            let tried = if sendable.is_some()
-                && let Some(tried) = self.try_leader(caller, node, sent, delivery, unblock).await
+            let tried = if let Some(tried) = self
+                .try_leader(caller, node, request, delivery, unblock)
+                .await
             {
                 tried
             } else {
-                self.try_here(caller, sent, delivery, unblock).await
+                self.try_here(caller, request, delivery, unblock).await
             };
             let answer = match (tried, delivery.id) {
                 (Tried::Ended(answer), _) => answer,
                 (Tried::Lost(unknown), None) => Err(unknown.into()),
                 (Tried::Lost(unknown), Some(id)) => {
                     let response =
-                        shielded(Box::pin(self.settle(caller, node, sent, id, unblock))).await?;
+                        shielded(Box::pin(self.settle(caller, node, request, id, unblock))).await?;
                     if is_withdrawal(&response) {
                         let may_have_expired =
                             self.store.clock().monotonic() >= sent_at + SETTLE_LIMIT;
@@ -198,11 +180,11 @@ impl Forwarder {
                             return Err(unknown.into());
                         }
                         if script_term.is_some_and(|term| term != node.status().term) {
-                            self.require_safe_retry(sent)?;
+                            self.require_safe_retry(request)?;
                         }
                         *lost_attempts += 1;
                         // The front end repeats a blocking command, with the rest of its timeout.
-                        return Ok(sent.may_wait().then_some(response));
+                        return Ok(request.may_wait().then_some(response));
                     }
                     Ok(Some(response))
                 }
@@ -215,12 +197,8 @@ impl Forwarder {
                 // applied, and an error would make the client repeat it.
                 let _ = self.store.read_barrier(false, response.index).await;
             }
-            as_answer_to(request, sent, answer)
+            answer
         })
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.store.clock().monotonic().as_millis() as u64
     }
 
     /// Has the leader run a request. `None` if no leader has accepted it.
@@ -238,11 +216,7 @@ impl Forwarder {
             None => return None,
         };
         let guard = OnCancel::new(|| self.withdraw(caller, request, delivery));
-        let mut client = RemoteClient::current();
-        if client.is_some() && self.now_ms() < self.lacks_clients_until_ms.load(Ordering::Relaxed) {
-            client = None;
-        }
-        let called = call_leader(caller, client, node, request, delivery, unblock).await;
+        let called = call_leader(caller, node, request, delivery, unblock).await;
         guard.disarm();
         let bytes = match called {
             Ok(bytes) => bytes?,
@@ -250,23 +224,8 @@ impl Forwarder {
         };
         match wire::decode_answer_to(request, &bytes) {
             // The receiver is not the leader, or cannot decode the request. It has applied nothing.
-            Some((version, Err(CommandError::Failed(error)))) if error.code == Code::NoLeader => {
-                if version == wire::VERSION_1 && client.is_some() {
-                    let until_ms =
-                        self.now_ms() + RemoteClient::UNSUPPORTED_PERIOD.as_millis() as u64;
-                    self.lacks_clients_until_ms
-                        .store(until_ms, Ordering::Relaxed);
-                    return Some(Tried::Ended(Ok(None)));
-                }
-                if version != wire::VERSION_1 || delivery.is_version_1 {
-                    return None;
-                }
-                self.old_leader_until_ms
-                    .store(self.now_ms() + OLD_LEADER_MS, Ordering::Relaxed);
-                Some(Tried::Ended(Ok(None)))
-            }
-            Some((_, answer)) if !matches!(&answer, Ok(Some(response)) if !response.is_for(request)) =>
-            {
+            Some(Err(CommandError::Failed(error))) if error.code == Code::NoLeader => None,
+            Some(answer) if !matches!(&answer, Ok(Some(response)) if !response.is_for(request)) => {
                 self.record_completed_scripts(request, &answer);
                 Some(answer.into())
             }
@@ -365,35 +324,6 @@ impl Forwarder {
         }
     }
 
-    /// The part of a request that version 1 of the wire format can express: of a pipeline, the first command.
-    fn for_old_leader(
-        &self,
-        caller: &Caller,
-        request: &Arc<CommandRequest>,
-    ) -> Option<Arc<CommandRequest>> {
-        let needs_rules = request.commands().scripts().next().is_some() && caller.has_rules();
-        if needs_rules
-            || request.is_extended()
-            || request.namespace.is_some()
-            || request.blocking.is_some()
-        {
-            return None;
-        }
-        let Some((row, args)) = request
-            .commands()
-            .rows()
-            .next()
-            .filter(|_| request.form == Form::Pipeline)
-        else {
-            return Some(Arc::clone(request));
-        };
-        Some(Arc::new(CommandRequest {
-            payload: Payload::Commands(CommandList::of(row, args)),
-            form: Form::Single,
-            ..CommandRequest::clone(request)
-        }))
-    }
-
     pub(crate) fn record_completed_scripts(
         &self,
         request: &CommandRequest,
@@ -447,7 +377,6 @@ pub(crate) fn is_withdrawal(response: &CommandResponse) -> bool {
 /// Sends a request to the leader once. `None` means that it was not delivered.
 async fn call_leader(
     caller: &Caller,
-    client: Option<RemoteClient>,
     node: &dyn Node,
     request: &CommandRequest,
     delivery: Delivery,
@@ -457,7 +386,7 @@ async fn call_leader(
     // blocking command has a bound, because the leader limits its wait.
     let may_be_slow = !request.may_wait();
     let mut message = wire::encode_request(caller, request, delivery);
-    if let Some(client) = client {
+    if let Some(client) = RemoteClient::current() {
         message = client.wrap(&WITH_CLIENT, &message);
     }
     let mut call = node.forward(message.into(), may_be_slow);
@@ -473,21 +402,6 @@ async fn call_leader(
             }
         },
         _ => call.await,
-    }
-}
-
-/// Converts the answer to the first command of a pipeline, which was `sent` alone, to an answer to the pipeline.
-fn as_answer_to(
-    request: &CommandRequest,
-    sent: &CommandRequest,
-    answer: AttemptResult,
-) -> AttemptResult {
-    match answer {
-        Ok(Some(response)) if request.form != sent.form => Ok(Some(CommandResponse {
-            ends: vec![response.reply.len()],
-            ..response
-        })),
-        answer => answer,
     }
 }
 

@@ -1,4 +1,5 @@
 use firn_kv::Kv;
+use firn_redis::request::multi::CommandList;
 
 use super::follower::{Fate, Follower};
 use super::*;
@@ -192,20 +193,4 @@ async fn an_answer_that_does_not_fit_leaves_the_outcome_unknown() {
         assert_eq!(failure.code, Code::OutcomeUnknown);
         assert_eq!(follower.sent().len(), 1);
     }
-}
-
-#[tokio::test]
-async fn a_leader_of_an_old_build_gets_a_pipeline_one_command_at_a_time() {
-    let (follower, forwarder) = forwarder(vec![
-        Fate::AnsweredByOldBuild(not_the_leader()),
-        Fate::AnsweredByOldBuild(replied(":1\r\n")),
-    ]);
-    let response = run(&forwarder, &[INCR, INCR]).await.unwrap();
-    assert_eq!(response.reply, b":1\r\n");
-    assert_eq!(response.ends, [response.reply.len()]);
-    let sent = follower.sent();
-    let shapes = sent
-        .iter()
-        .map(|(request, it)| (request.commands().len(), it.is_version_1));
-    assert_eq!(Vec::from_iter(shapes), [(2, false), (1, true)]);
 }

@@ -101,7 +101,7 @@ impl Serve for CommandCall {
         match self.run(command_router).await {
             // Return node failures as errors of the call, not inside the reply, so that the sender tries another node.
             Err(CommandError::Failed(error)) if is_node_failure(&error) => Err(*error),
-            answer => Ok(wire::encode_answer(&answer, false, 0)),
+            answer => Ok(wire::encode_answer(&answer, 0)),
         }
     }
 }
@@ -246,8 +246,8 @@ impl CommandRouter {
         };
         let mut absent_at = Vec::new();
         if coordinates {
-            // Check the absent watched keys here, because the coordinating shard may run an older release that does
-            // not.
+            // Check the absent watched keys here, because the call to a coordinating shard does not carry
+            // their versions.
             match self.coordinator.check_absences(&request.watched).await {
                 Ok(Some(_)) => {}
                 Ok(None) => return Sent::Answered(Ok(CommandResponse::aborted())),
@@ -397,10 +397,7 @@ impl CommandRouter {
 
 fn decode(bytes: &[u8], request: &CommandRequest, only_resolves: bool) -> AttemptResult {
     let unreadable = || Error::new(Code::OutcomeUnknown, "cannot decode the shard's reply");
-    match wire::decode_answer_to(request, bytes)
-        .ok_or_else(unreadable)?
-        .1
-    {
+    match wire::decode_answer_to(request, bytes).ok_or_else(unreadable)? {
         Ok(Some(response)) if only_resolves && response.blocked.is_some() => Ok(Some(response)),
         Ok(Some(response)) if !response.is_for(request) => Err(unreadable().into()),
         answer => answer,

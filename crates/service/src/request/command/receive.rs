@@ -16,7 +16,7 @@ use firn_replica::{Write, tasks};
 use firn_shard::rpc::message::UPGRADE_FOR_SHARDS;
 use firn_store::access::Caller;
 use firn_store::dedup::RequestId;
-use firn_store::error::{Error, RETRY_SOON_MS};
+use firn_store::error::Error;
 use firn_store::line::RemoteClient;
 use firn_store::store::recent_users::USERS_CALL;
 use tokio::runtime::Handle;
@@ -157,17 +157,7 @@ impl Core {
         {
             return answer;
         }
-        let is_version_1 = message.first() != Some(&wire::VERSION);
-        let answer = match self.run_forwarded(message, unblock).await {
-            // Version 1 cannot ask its sender to try again.
-            Ok(None) if is_version_1 => Err(Error::overloaded(
-                "timed out waiting for busy keys; the commands were not applied",
-                RETRY_SOON_MS,
-            )
-            .into()),
-            answer => answer,
-        };
-        wire::encode_answer(&answer, is_version_1, 0)
+        wire::encode_answer(&self.run_forwarded(message, unblock).await, 0)
     }
 
     async fn run_forwarded(&self, message: &[u8], unblock: &Arc<Unblock>) -> AttemptResult {
