@@ -34,7 +34,7 @@
 //! # Invariants, and what a crash leaves
 //!
 //! 1. **Reservations only delay writes.** The checks alone provide isolation. So nothing is stored, a crash only loses
-//!    reservations, and a node may miss a `ReserveCall` or run a release that does not know it.
+//!    reservations, and a node may miss a `ReserveCall`.
 //! 2. **Time and memory are bounded,** whatever clients claim. A node keeps at most 64 reservations, those of the
 //!    oldest transactions. Each lasts at most 5 s, and is cut off at 1,024 keys or ranges, or at about 16 KiB.
 //! 3. **A writer waits only if the transaction's commit is expected within the writer's own time limit.**

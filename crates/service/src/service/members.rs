@@ -47,7 +47,7 @@ impl Core {
     /// answer is empty if the handler does not know the request. The caller must check permissions.
     ///
     /// # Errors
-    /// There is no such shard; it has no leader, or runs an earlier release.
+    /// There is no such shard, or it has no leader.
     pub fn administer_shard(
         &self,
         shard: ShardId,

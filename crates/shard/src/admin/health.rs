@@ -42,7 +42,7 @@ impl Admin {
         *self.health_report.lock() = report;
     }
 
-    /// The report of a shard's leader. `None` if it does not answer in time, or runs an earlier release.
+    /// The report of a shard's leader. `None` if it does not answer in time.
     pub fn health_report(&self, shard: ShardId) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move {
             let answer = timeout(ASK_TIMEOUT, self.rpc.call_shard(shard, &HealthCall {})).await;

@@ -300,9 +300,10 @@ impl Admin {
 fn decode_upgrade(answer: &[u8]) -> Result<()> {
     let result = answer.strip_prefix(&[UPGRADE_FOR_SHARDS]);
     result.and_then(Wire::from_bytes).unwrap_or_else(|| {
-        let detail =
-            "the leader runs a build without shards; start every node with this build first";
-        Err(Error::new(Code::Unsupported, detail))
+        Err(Error::new(
+            Code::Internal,
+            "cannot decode the leader's reply",
+        ))
     })
 }
 

@@ -98,20 +98,22 @@ impl Agreement {
         }
     }
 
-    /// A recent reading of a shard's clocks. `None` if its leader runs a release that does not tell them.
-    pub fn clocks_of(&self, shard: ShardId) -> BoxFuture<'_, Result<Option<ClockReading>>> {
+    /// A recent reading of a shard's clocks.
+    pub fn clocks_of(&self, shard: ShardId) -> BoxFuture<'_, Result<ClockReading>> {
         Box::pin(async move {
             let now = self.store.clock().monotonic();
             let known = self.rpc.link(shard, |link| link.clocks);
-            if known.is_some_and(|known| now < known.at + READING_LIFETIME) {
+            if let Some(known) = known
+                && now < known.at + READING_LIFETIME
+            {
                 return Ok(known);
             }
             let mut reading = self.read_clocks(shard).await?;
             // Measure again if the round trip was slow: the first call may have waited for an election.
-            if reading.is_some_and(|reading| reading.error_ms > MAX_IGNORED_DIFFERENCE_MS) {
+            if reading.error_ms > MAX_IGNORED_DIFFERENCE_MS {
                 reading = self.read_clocks(shard).await?;
             }
-            self.rpc.link(shard, |link| link.clocks = reading);
+            self.rpc.link(shard, |link| link.clocks = Some(reading));
             Ok(reading)
         })
     }
@@ -119,9 +121,7 @@ impl Agreement {
     /// How far another shard's time is ahead of the wall clock. Two clocks must both say so, because either may be
     /// wrong: that of its leader, and the median of this shard.
     pub(crate) async fn lead_of(&self, shard: ShardId) -> Result<Lead> {
-        let Some(other) = self.clocks_of(shard).await? else {
-            return Ok(Lead::default());
-        };
+        let other = self.clocks_of(shard).await?;
         let own = self.own_clocks();
         let difference_ms = other.time_origin_ms - own.time_origin_ms;
         let over_its_wall = other.time_origin_ms - other.wall_origin_ms;
@@ -137,7 +137,7 @@ impl Agreement {
         let began = Instant::now();
         let lag = async {
             let source = self.own_clocks();
-            let target = self.clocks_of(target).await.ok()??;
+            let target = self.clocks_of(target).await.ok()?;
             let lag_ms = source.time_origin_ms + shift_ms - target.time_origin_ms;
             let error_ms = target.error_ms + ROUNDING_MS;
             Some(Duration::from_millis(
@@ -148,28 +148,24 @@ impl Agreement {
         sleep_until(began + lag.unwrap_or(MAX_LAG).min(MAX_LAG)).await;
     }
 
-    async fn read_clocks(&self, shard: ShardId) -> Result<Option<ClockReading>> {
+    async fn read_clocks(&self, shard: ShardId) -> Result<ClockReading> {
         let sent_at = self.store.clock().monotonic();
-        let (time_ms, wall_ms) = match self.rpc.call_shard(shard, &ClockCall {}).await {
-            Ok(clocks) => clocks,
-            Err(error) if error.code == Code::Unsupported => return Ok(None),
-            Err(error) => return Err(error),
-        };
+        let (time_ms, wall_ms) = self.rpc.call_shard(shard, &ClockCall {}).await?;
         let half_trip = self.store.clock().monotonic().saturating_sub(sent_at) / 2;
         let at = sent_at + half_trip;
-        Ok(Some(ClockReading {
+        Ok(ClockReading {
             time_origin_ms: origin_ms(time_ms, at),
             wall_origin_ms: origin_ms(wall_ms, at),
             error_ms: half_trip.as_millis() as u64,
             at,
-        }))
+        })
     }
 
     /// Describes each shard whose time is far from that of this node's shard. Leaves out those that do not answer.
     pub(crate) async fn shard_time_differences(&self) -> Result<Vec<String>> {
         let read = async |shard| {
             let reading = timeout(CHECK_TIMEOUT, self.clocks_of(shard)).await;
-            reading.ok()?.ok()?
+            reading.ok()?.ok()
         };
         let own_shard = self.members.shard_state()?.identity.shard;
         let others = self.members.other_shards()?;

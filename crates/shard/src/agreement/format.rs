@@ -12,8 +12,6 @@ use firn_store::error::{Error, Result};
 use crate::agreement::Agreement;
 use crate::rpc::message::{Serve, call, kind};
 
-const EARLIER_RELEASE: &str = "one of its nodes runs an earlier release";
-
 call! {
     /// Asks a shard for its format version, after raising it to `at_least`.
     pub(crate) struct FormatCall {
@@ -37,7 +35,7 @@ impl Serve for FormatCall {
 }
 
 call! {
-    /// Asks a node for the newest format version that its build supports. Builds before version 9 refuse it.
+    /// Asks a node for the newest format version that its build supports.
     pub(crate) struct BuildCall {}
     kind: kind::BUILD,
     reply: u16,
@@ -55,16 +53,14 @@ impl Serve for BuildCall {
 /// Fails unless the answer to a [`BuildCall`] shows that the build supports `version`.
 fn require_build(answer: Result<u16>, version: u16) -> Result<()> {
     if answer? < version {
-        return Err(Error::new(Code::Unsupported, EARLIER_RELEASE));
+        let detail = "one of its nodes runs an earlier release";
+        return Err(Error::new(Code::Unsupported, detail));
     }
     Ok(())
 }
 
 fn not_upgraded(shard: ShardId, error: &Error) -> Error {
-    let cause = match error.code {
-        Code::Unsupported => EARLIER_RELEASE,
-        _ => &error.detail,
-    };
+    let cause = &error.detail;
     let detail = format!(
         "shard {shard} is not upgraded: {cause}; start all its nodes with this build, and repeat the command"
     );
@@ -135,16 +131,15 @@ impl Agreement {
     /// Why `target` must not get this shard's keys, if its format version is lower.
     pub(crate) async fn format_obstacle(&self, target: ShardId) -> Result<Option<String>> {
         let own = self.store.engine().format_level();
-        match self.rpc.try_shard(target, &FormatCall { at_least: 0 }).await {
-            Ok((_, other)) => Ok((other < own).then(|| {
-                format!(
-                    "shard {target} takes no keys because it has format version {other}, and they may need version \
-                     {own}: run `firn cluster upgrade`"
-                )
-            })),
-            // An earlier release cannot report its format version, so let the move proceed.
-            Err(error) if error.code == Code::Unsupported => Ok(None),
-            Err(error) => Err(error),
-        }
+        let (_, other) = self
+            .rpc
+            .try_shard(target, &FormatCall { at_least: 0 })
+            .await?;
+        Ok((other < own).then(|| {
+            format!(
+                "shard {target} takes no keys because it has format version {other}, and they may need version {own}: \
+                 run `firn cluster upgrade`"
+            )
+        }))
     }
 }

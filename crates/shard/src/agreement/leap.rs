@@ -9,7 +9,6 @@
 
 use std::sync::Arc;
 
-use firn_api::code::Code;
 use firn_cluster::evidence::MissingVersion;
 use firn_engine::{Db, SeqNo};
 use firn_replica::shard::{ShardId, rows};
@@ -71,11 +70,8 @@ impl Agreement {
         }
         let mut has_answered = false;
         for answer in join_all(calls).await {
-            let versions = match answer {
-                Ok(Ok(versions)) => versions,
-                // An older build does not know this call. Count it as an answer without evidence.
-                Ok(Err(error)) if error.code == Code::Unsupported => Vec::new(),
-                _ => continue,
+            let Ok(Ok(versions)) = answer else {
+                continue;
             };
             has_answered = true;
             if let Some(seen) = versions.into_iter().find(|seen| gap.contains(*seen)) {

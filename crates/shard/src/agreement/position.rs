@@ -310,15 +310,8 @@ impl Agreement {
 
     async fn ask_node_about(&self, shard: ShardId, node: &ShardPeer) -> Option<Seen> {
         let call = SeenCall { shard };
-        match timeout(ASK_TIMEOUT, self.rpc.call_node(node, &call)).await {
-            Ok(Ok(seen)) => Some(seen),
-            // An older build does not know this call. Count it as an answer without evidence.
-            Ok(Err(error)) if error.code == Code::Unsupported => Some(Seen {
-                version: SeqNo::ZERO,
-                has_left: false,
-            }),
-            _ => None,
-        }
+        let answer = timeout(ASK_TIMEOUT, self.rpc.call_node(node, &call)).await;
+        answer.ok()?.ok()
     }
 
     /// Refreshes the routes if a shard is down, in addition to the periodic refresh. If a node of that shard starts
@@ -353,13 +346,9 @@ impl Agreement {
         let nodes = self.rpc.members_of(shard)?;
         let ask = |node| timeout(RIVAL_TIMEOUT, self.rpc.call_node(node, &NodesCall {}));
         for (node, answer) in nodes.iter().zip(join_all(nodes.iter().map(ask)).await) {
-            let code = match answer {
-                Ok(Ok(members)) if are_apart(&members, claimed) => Code::ConditionFailed,
-                // An older build cannot list its members, so it might be the reporting cluster under another address.
-                // Refuse, but with the code that does not claim certainty.
-                Ok(Err(error)) if error.code == Code::Unsupported => Code::InvalidArgument,
-                _ => continue,
-            };
+            if !matches!(answer, Ok(Ok(members)) if are_apart(&members, claimed)) {
+                continue;
+            }
             let claimant = claimed.first().map_or("", |member| &member.address);
             let detail = format!(
                 "two clusters claim to be shard {shard}: the store keeps the one at {}, which still answers, and \
@@ -367,7 +356,7 @@ impl Agreement {
                 node.address
             );
             tracing::warn!(target: "audit", "{detail}");
-            return Err(Error::new(code, detail));
+            return Err(Error::new(Code::ConditionFailed, detail));
         }
         Ok(())
     }

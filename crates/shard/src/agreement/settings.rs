@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_api::code::Code;
 use firn_replica::shard::ShardId;
 use firn_replica::tasks::join_all;
 use firn_replica::transport::BoxFuture;
@@ -41,7 +40,7 @@ fn name_of(shard: ShardId, node: u64) -> String {
 
 impl Agreement {
     /// Describes each setting that differs between this node and another node of the store. Leaves out the nodes that
-    /// are down or run an earlier release.
+    /// are down.
     ///
     /// # Errors
     /// The store is not sharded, or its catalog cannot be read.
@@ -90,11 +89,7 @@ impl Agreement {
         if !own.has(BACKUP_TO) {
             return Ok(false);
         }
-        match self.rpc.try_shard(target, &SettingsCall {}).await {
-            Ok((_, other)) => Ok(own.losses(&other).contains(&BACKUP_TO)),
-            // An earlier release cannot report its settings, so let the move proceed.
-            Err(error) if error.code == Code::Unsupported => Ok(false),
-            Err(error) => Err(error),
-        }
+        let (_, other) = self.rpc.try_shard(target, &SettingsCall {}).await?;
+        Ok(own.losses(&other).contains(&BACKUP_TO))
     }
 }

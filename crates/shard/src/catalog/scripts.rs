@@ -80,7 +80,7 @@ impl Catalog {
     /// Writes the receipts of scripts that were loaded, and waits until all shards have them.
     ///
     /// # Errors
-    /// A shard is unavailable, or shard 0 runs a release without receipts.
+    /// A shard is unavailable.
     pub fn write_script_receipts(&self, ids: Vec<Bytes>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let call = ReceiptsCall { ids };

@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_api::code::Code;
 use firn_engine::key::NamespaceId;
 use firn_engine::{ReadSet, SeqNo};
 use firn_replica::planted::{self, Bug};
@@ -174,9 +173,8 @@ fn writes_into(intent: &Intent, namespace: NamespaceId, span: &Span) -> bool {
 /// The scans of one attempt of a transaction, and the owners that were confirmed for them.
 #[derive(Debug, Default)]
 pub struct ScanLog {
-    /// The owners that [`BeginScanCall`] has confirmed, with their versions. `None` is an owner that runs an earlier
-    /// release, which validates no scans.
-    begun: BTreeMap<String, SpanMap<Option<(ShardId, SeqNo)>>>,
+    /// The owners that [`BeginScanCall`] has confirmed, with their versions.
+    begun: BTreeMap<String, SpanMap<(ShardId, SeqNo)>>,
     /// The number of scans in the current attempt.
     count: usize,
     /// The ranges that the scans of the current attempt have examined.
@@ -195,7 +193,7 @@ impl ScanLog {
 
     /// Records an owner's answer to `BeginScanCall`. Where an earlier answer covers the same keys, that one is kept,
     /// because the attempt may still use values that were read at the earlier version.
-    pub fn begin(&mut self, namespace: &str, span: Span, owner: Option<(ShardId, SeqNo)>) {
+    pub fn begin(&mut self, namespace: &str, span: Span, owner: (ShardId, SeqNo)) {
         let begun = self.begun.entry(namespace.to_owned()).or_default();
         let earlier: Vec<_> = begun.within(&span).collect();
         begun.insert(span, owner);
@@ -219,10 +217,7 @@ impl ScanLog {
             self.has_unconfirmed = true;
             return;
         };
-        for (span, owner) in begun.within(scan.span()) {
-            let Some((shard, since)) = owner else {
-                continue;
-            };
+        for (span, (shard, since)) in begun.within(scan.span()) {
             self.ranges.entry(shard).or_default().push(ScannedRange {
                 namespace: namespace.to_owned(),
                 expires_at_ms: scan.first_expiry_ms_in(&span),
@@ -262,16 +257,8 @@ impl Committer {
             for (&shard, ranges) in ranges {
                 let ranges = ranges.clone();
                 calls.push(async move {
-                    match self
-                        .rpc
-                        .call_shard(shard, &CheckRangesCall { ranges, own })
-                        .await
-                    {
-                        // The shard's new leader may run an earlier release, which cannot check ranges. Report a
-                        // conflict: the retry finds that out before it scans, and skips the check.
-                        Err(error) if error.code == Code::Unsupported => Err(Error::conflict()),
-                        checked => checked,
-                    }
+                    let call = CheckRangesCall { ranges, own };
+                    self.rpc.call_shard(shard, &call).await
                 });
             }
             try_join_all(calls).await.map(drop)
@@ -305,7 +292,7 @@ mod tests {
             Span::new(b"x", None),
         ];
         for (shard, span) in (0..).zip(spans) {
-            log.begin("default", span, Some((shard, SeqNo(1))));
+            log.begin("default", span, (shard, SeqNo(1)));
         }
         log.add("default", &scan);
         let ranges = log.ranges().unwrap();
@@ -318,7 +305,7 @@ mod tests {
         let scan = Examined::over_shards(Span::ALL, false);
         let mut log = ScanLog::default();
         log.add("default", &scan);
-        log.begin("default", Span::ALL, Some((0, SeqNo(1))));
+        log.begin("default", Span::ALL, (0, SeqNo(1)));
         assert_eq!(log.ranges().unwrap_err().code, Error::wrong_shard().code);
 
         log.begin_attempt();

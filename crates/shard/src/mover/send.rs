@@ -348,14 +348,13 @@ impl Sender {
             // The times of the shards stay apart long after a wrong clock has been corrected.
             let clocks = mover.agreement.clocks_of(target).await?;
             let own_clocks = mover.agreement.own_clocks();
-            let Some(clocks) = clocks.filter(|clocks| clocks.wall_ahead_of(&own_clocks) == 0)
-            else {
+            if clocks.wall_ahead_of(&own_clocks) != 0 {
                 let own = mover.members.shard_state()?.identity.shard;
                 return Ok(Some(format!(
                     "the clocks of shards {own} and {target} differ by {difference_ms} ms, the limit is \
                      {MAX_IGNORED_DIFFERENCE_MS} ms; synchronize the clocks of their nodes"
                 )));
-            };
+            }
             self.shift_ms = clocks.time_origin_ms - own_clocks.time_origin_ms;
         }
         Ok(reply

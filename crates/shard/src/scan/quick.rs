@@ -175,10 +175,8 @@ impl Scanner {
             None => self.read_quickly_here(call).await,
         };
         match read {
-            // A shard may not know the namespace yet, and one of an older release does not know the call.
-            Err(error) if matches!(error.code, Code::NamespaceNotFound | Code::Unsupported) => {
-                Ok(call.all_unknown())
-            }
+            // A shard may not know the namespace yet.
+            Err(error) if error.code == Code::NamespaceNotFound => Ok(call.all_unknown()),
             read => read,
         }
     }

@@ -54,22 +54,6 @@ impl ChunkSource for FetchedPage {
     }
 }
 
-impl Selection {
-    /// If `error` is `unsupported`, removes the options that earlier releases do not know. Returns whether it removed
-    /// any, so that the call is worth repeating.
-    fn falls_back(&mut self, error: &Error) -> bool {
-        if error.code != Code::Unsupported {
-            return false;
-        }
-        let had_parts = self.detail == Detail::Parts;
-        if had_parts {
-            self.detail = Detail::Values;
-        }
-        let reader = std::mem::replace(&mut self.reader, ScanReader::Client);
-        reader != ScanReader::Client || had_parts
-    }
-}
-
 impl ShardedScan {
     /// The first read of this scan from a [snapshot](crate::scan::snapshot).
     pub fn first_selection(&self) -> Selection {
@@ -135,12 +119,7 @@ impl PinReader {
                         .selection(spans, self.permit.allow(shard, self.demand).await?),
                 };
                 call.selection.next_part = self.next_part.clone();
-                received.extend(match self.scanner.call_pin(pin, &call).await {
-                    Err(error) if call.selection.falls_back(&error) => {
-                        self.scanner.call_pin(pin, &call).await?
-                    }
-                    portions => portions?,
-                });
+                received.extend(self.scanner.call_pin(pin, &call).await?);
                 if received
                     .front()
                     .is_some_and(|first| first.needs_permit(&self.permit, self.demand))
@@ -323,19 +302,14 @@ impl Scanner {
     ) -> Result<Option<PinReader>> {
         let mut permit = scan.permit(self);
         let (portion, pin) = loop {
-            let mut call = ReadAloneCall {
+            let call = ReadAloneCall {
                 consistency: scan.consistency,
                 selection: scan.selection(
                     vec![span.clone()],
                     permit.allow(shard, scan.demand()).await?,
                 ),
             };
-            let reply = match self.rpc.call_shard_node(shard, &call).await {
-                Err(error) if call.selection.falls_back(&error) => {
-                    self.rpc.call_shard_node(shard, &call).await?
-                }
-                reply => reply?,
-            };
+            let reply = self.rpc.call_shard_node(shard, &call).await?;
             let (peer, Some((portion, pin))) = reply else {
                 return Ok(None);
             };

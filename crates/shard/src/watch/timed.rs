@@ -45,7 +45,7 @@ impl Serve for TimedChangesCall {
 }
 
 impl Watcher {
-    /// Like [`Watcher::fetch_changes`]. The page has times, unless the shard runs a release that does not send them.
+    /// Like [`Watcher::fetch_changes`]. The page has times, unless the shard no longer has the changes.
     pub(super) async fn fetch_timed_changes(
         &self,
         shard: ShardId,
@@ -58,7 +58,7 @@ impl Watcher {
         };
         let (mut page, (times, horizon_ms)) = match self.rpc.try_shard(shard, &timed).await {
             Ok((_, reply)) => reply,
-            Err(error) if matches!(error.code, Code::Unsupported | Code::VersionTooOld) => {
+            Err(error) if error.code == Code::VersionTooOld => {
                 return self.fetch_changes(shard, call).await;
             }
             Err(error) => return Err(error),

@@ -32,7 +32,7 @@ use firn_store::pool::WorkKind;
 
 use crate::command::coordinator::Coordinator;
 
-/// The versions of a shard and of some keys. `None` if the shard may have a leader of an earlier release.
+/// The versions of a shard and of some keys. `None` if the shard's format version is below 6.
 type Versions = Option<(SeqNo, Vec<Option<SeqNo>>)>;
 
 call! {
@@ -208,12 +208,7 @@ impl Coordinator {
             namespace: ns.name().to_owned(),
             keys: watched.iter().map(|it| it.key.clone().into()).collect(),
         };
-        let reply = match self.rpc.call_shard(shard, &call).await {
-            Err(error) if error.code == Code::Unsupported => None,
-            reply => reply?,
-        };
-        let Some((at, versions)) = reply else {
-            // The shard may have a leader of an earlier release.
+        let Some((at, versions)) = self.rpc.call_shard(shard, &call).await? else {
             let level = Consistency::Linearizable;
             let read = self
                 .scanner

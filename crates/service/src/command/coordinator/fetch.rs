@@ -158,7 +158,7 @@ impl Reads {
             return Ok(known);
         }
         let clocks = self.coordinator.agreement.clocks_of(shard).await?;
-        let offset_ms = clocks.map_or(0, |clocks| clocks.time_ahead_of(&self.own_clocks));
+        let offset_ms = clocks.time_ahead_of(&self.own_clocks);
         Ok(*self.offsets_ms.lock().entry(shard).or_insert(offset_ms))
     }
 
@@ -350,12 +350,10 @@ impl Reads {
                 ticket: self.ticket_for(shard),
             };
             calls.push(async move {
-                let owner = match self.call_until_admitted(shard, &call).await {
-                    Ok(version) => Some((shard, version)),
-                    Err(error) if error.code == Code::Unsupported => None,
-                    Err(error) => return Err(error),
-                };
-                self.scans.lock().begin(namespace, call.span, owner);
+                let version = self.call_until_admitted(shard, &call).await?;
+                self.scans
+                    .lock()
+                    .begin(namespace, call.span, (shard, version));
                 Ok(())
             });
         }

@@ -16,15 +16,13 @@
 //!
 //! 1. **The searches leave no gap.** The target's version in a `Release` was seen before that step, and the target
 //!    takes writes of the keys only after it.
-//! 2. **In doubt, the abort stands:** if a changefeed does not reach back far enough, or a shard has been removed or
-//!    runs an earlier release.
+//! 2. **In doubt, the abort stands:** if a changefeed does not reach back far enough, or a shard has been removed.
 //! 3. **A key must still exist, or still be absent.** That covers expiry and range deletes, which name no key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use firn_api::code::Code;
 use firn_engine::key::NamespaceId;
 use firn_engine::{ReadSet, SeqNo};
 use firn_redis::Watched;
@@ -203,7 +201,6 @@ impl Coordinator {
         loop {
             match self.rpc.call_shard(shard, call).await {
                 Ok(traces) => return Ok(traces.filter(|all| all.len() == call.keys.len())),
-                Err(error) if error.code == Code::Unsupported => return Ok(None),
                 Err(error) => retry.reroute(&self.router, error).await?,
             }
         }
