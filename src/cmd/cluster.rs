@@ -330,13 +330,6 @@ fn send_to_leader_of<T>(
         };
         match error.problem().and_then(|problem| problem.leader.clone()) {
             Some(leader) => address = with_scheme_of(server_address, &leader),
-            None if error.code() == Some(Code::RouteNotFound) => {
-                let message =
-                    format!("{address} runs an older build that does not support this request");
-                return Err(
-                    Failure::usage(message).advise("restart all nodes with the new build first")
-                );
-            }
             None => return Err(error.into()),
         }
     }

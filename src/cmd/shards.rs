@@ -6,7 +6,6 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use firn_api::code::Code;
 use firn_api::shards::{Balancer, MoveJob, ShardCheck, ShardStatus};
 use firn_api::text::percent_decode;
 use firn_client::blocking::Client;
@@ -196,20 +195,20 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
     match args.action {
         ShardsAction::Enable { yes, member } => enable(&member, yes),
         ShardsAction::Disable { member } => {
-            connect(&member)?.disable_shards().map_err(explain)?;
+            connect(&member)?.disable_shards()?;
             note(format_args!("the store is an ordinary cluster again"));
             Ok(())
         }
         ShardsAction::Balance { switch, member } => {
             let balancer = connect(&member)?.set_balancing(switch == Switch::On);
-            note(format_args!("{}", describe(&balancer.map_err(explain)?)));
+            note(format_args!("{}", describe(&balancer?)));
             Ok(())
         }
         ShardsAction::Add { address, member } => {
             // Strip the URL scheme: the server decides itself whether to reach that address with TLS.
             let bare = address.split_once("://").map_or(&*address, |url| url.1);
             let bare = store::server(Some(&bare.trim_end_matches('/').to_owned()));
-            let shard = connect(&member)?.add_shard(&bare).map_err(explain)?.shard;
+            let shard = connect(&member)?.add_shard(&bare)?.shard;
             print_line(shard)?;
             note(format_args!(
                 "the cluster at {bare} is shard {shard}; the balancer gives it keys unless it is off, which `firn \
@@ -229,10 +228,10 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
             let job = client
                 .namespace(&ns)
                 .start_move(&range.start, range.end.as_deref(), to);
-            started(&client, &[job.map_err(explain)?], wait)
+            started(&client, &[job?], wait)
         }
         ShardsAction::Cancel { job, member } => {
-            let job = connect(&member)?.cancel_move(job).map_err(explain)?;
+            let job = connect(&member)?.cancel_move(job)?;
             note(format_args!("{}", progress(&job)));
             Ok(())
         }
@@ -242,7 +241,7 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
             member,
         } => {
             let client = connect(&member)?;
-            let jobs = client.drain_shard(shard).map_err(explain)?;
+            let jobs = client.drain_shard(shard)?;
             if jobs.is_empty() {
                 note(format_args!("shard {shard} owns no ranges"));
             }
@@ -258,7 +257,7 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
             shard, yes, member, ..
         } => {
             super::confirm(yes, &format!("this removes shard {shard} permanently"))?;
-            connect(&member)?.remove_shard(shard).map_err(explain)?;
+            connect(&member)?.remove_shard(shard)?;
             note(format_args!("removed shard {shard}; stop its nodes"));
             Ok(())
         }
@@ -271,7 +270,7 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
         } => {
             let client = connect(&member)?.namespace(ns.as_deref().unwrap_or(DEFAULT_NAMESPACE));
             let shard = client.key_owner(super::key_bytes(&key, keys)?);
-            match (shard.map_err(explain)?, format) {
+            match (shard?, format) {
                 (shard, ReportFormat::Json) => output::print_json(&json!({ "shard": shard })),
                 (shard, ReportFormat::Table) => print_line(shard),
             }
@@ -289,7 +288,7 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
             } else {
                 client.check_shards()
             };
-            print_check(&report.map_err(explain)?, format)
+            print_check(&report?, format)
         }
     }
 }
@@ -297,14 +296,6 @@ pub(crate) fn run(args: ShardsArgs) -> Result<()> {
 fn connect(member: &MemberArgs) -> Result<Client> {
     let client = member.tls.connect(&store::server(member.server.as_ref()))?;
     Ok(client.deadline(REQUEST_TIMEOUT))
-}
-
-fn explain(error: firn_client::Error) -> Failure {
-    if error.code() != Some(Code::RouteNotFound) {
-        return error.into();
-    }
-    Failure::usage("the server runs an older build without shards")
-        .advise("restart all nodes with the new build first")
 }
 
 fn print_line(value: impl std::fmt::Display) -> Result<()> {
@@ -316,7 +307,7 @@ fn print_line(value: impl std::fmt::Display) -> Result<()> {
 fn enable(member: &MemberArgs, yes: bool) -> Result<()> {
     warn(format_args!("{CHANGES}"));
     super::confirm(yes, "this makes the store sharded")?;
-    let status = connect(member)?.enable_shards().map_err(explain)?;
+    let status = connect(member)?.enable_shards()?;
     note(format_args!(
         "store {} is sharded; `firn shards add ADDR` adds a cluster to it",
         status.store
@@ -417,7 +408,7 @@ fn follow(client: &Client, jobs: &[MoveJob]) -> Result<()> {
 }
 
 fn status(member: &MemberArgs, format: ReportFormat) -> Result<()> {
-    let status = connect(member)?.shards().map_err(explain)?;
+    let status = connect(member)?.shards()?;
     if format == ReportFormat::Json {
         output::print_json(&json!(status))?;
     } else {
@@ -527,7 +518,7 @@ fn describe(balancer: &Balancer) -> String {
 fn force_remove(member: &MemberArgs, shard: u16, yes: bool) -> Result<()> {
     let client = connect(member)?.deadline(CHECK_TIMEOUT);
     if !yes {
-        let planned = client.force_remove_shard(shard, true).map_err(explain)?;
+        let planned = client.force_remove_shard(shard, true)?;
         warn(format_args!("Without shard {shard}:"));
         for line in planned.repairs.iter().chain(&planned.problems) {
             warn(format_args!("  - {line}"));
@@ -538,7 +529,7 @@ fn force_remove(member: &MemberArgs, shard: u16, yes: bool) -> Result<()> {
         );
         super::confirm(false, &warning)?;
     }
-    let report = client.force_remove_shard(shard, false).map_err(explain)?;
+    let report = client.force_remove_shard(shard, false)?;
     note(format_args!("removed shard {shard}"));
     print_check(&report, ReportFormat::Table)
 }

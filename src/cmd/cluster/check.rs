@@ -31,8 +31,8 @@ struct Running {
 }
 
 impl Running {
-    /// Starts the comparison by asking `server` to forward the request to the shard. An earlier release does not
-    /// forward it, so on failure the shard's own `addresses` are tried.
+    /// Starts the comparison by asking `server` to forward the request to the shard. If that fails, the shard's
+    /// own `addresses` are tried.
     fn start(
         member: &MemberArgs,
         server: &str,

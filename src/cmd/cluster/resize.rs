@@ -9,7 +9,7 @@
 //! 4. Enable sharding, and add a missing cluster as a shard.
 //!
 //! All requests go through one remaining host that accepts the credentials. The command contacts a leader directly only
-//! if that host cannot forward them, as in an earlier release.
+//! if that host cannot forward them.
 //!
 //! # Invariants
 //!
@@ -308,11 +308,6 @@ impl Resize<'_> {
             let client = entry.administering(shard);
             match client.deadline(PROBE_TIMEOUT).cluster() {
                 Ok(view) => return Ok(Leader { client, view }),
-                Err(error)
-                    if matches!(
-                        error.code(),
-                        Some(Code::UnknownParameter | Code::Unsupported)
-                    ) => {}
                 Err(error) => first_reason = Some(format!("shard {shard}: {error}")),
             }
         }

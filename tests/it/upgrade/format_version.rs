@@ -1,7 +1,5 @@
 //! Format versions (levels) with real processes. The tests in `compat` add the binaries of earlier releases.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -155,27 +153,6 @@ fn only_a_new_cluster_is_raised_automatically() {
     new.start(0, &["--init-cluster"]);
     assert_eq!(new.cluster_status(0).unwrap()["level"], 9);
     assert_eq!(existing.cluster_status(0).unwrap()["level"], 1);
-}
-
-/// The leader runs an older build that lacks the upgrade route.
-#[test]
-fn a_request_to_an_older_build_gets_a_version_error() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let older = std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        let request_len = stream.read(&mut [0; 4096]).unwrap();
-        let body = r#"{"type":"","title":"","status":404,"detail":"","code":"route_not_found"}"#;
-        let len = body.len();
-        let head = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {len}\r\n\r\n");
-        stream.write_all((head + body).as_bytes()).unwrap();
-        request_len
-    });
-    let upgrade = ["cluster", "upgrade", "--yes", "--server", &address];
-    let output = TestDir::new().run(&upgrade).fails(2);
-    assert!(older.join().unwrap() > 0);
-    assert!(output.stderr.contains(&address), "{output:?}");
-    assert!(output.stderr.contains("an older build"), "{output:?}");
 }
 
 fn with_database(dir: &Path, change: impl FnOnce(&firn_engine::Db)) {

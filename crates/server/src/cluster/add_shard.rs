@@ -163,9 +163,6 @@ fn refusal(address: &str, status: StatusCode, reply: &[u8]) -> Error {
     match Code::from_name(&problem.code) {
         _ if matches!(status, StatusCode::UNAUTHORIZED) => wrong_token(address),
         Some(Code::PermissionDenied) => wrong_token(address),
-        Some(Code::RouteNotFound) => Error::invalid(format!(
-            "{address} runs an older build without shards: start the new cluster with the same build as this one"
-        )),
         Some(code) if code.is_transient() || code == Code::OutcomeUnknown => Error {
             retry_after_ms: problem.retry_after_ms,
             ..Error::new(code, detail)

@@ -1,8 +1,8 @@
 //! Forwards administrative requests that only a leader can carry out. Any node accepts them, also for another shard.
 //!
 //! The node that gets a request checks its credentials, which may be valid only on that node. It then forwards the
-//! request over the peer protocol. A leader of an earlier release refuses forwarded requests, and the client then gets
-//! the leader's address. The answer to a successful request is JSON.
+//! request over the peer protocol. If that fails, the client gets the leader's address. The answer to a successful
+//! request is JSON.
 
 use std::sync::{Arc, Weak};
 

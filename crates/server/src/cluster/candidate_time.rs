@@ -20,7 +20,7 @@ pub(super) fn to_header(core: &Core) -> String {
 }
 
 /// Fails if this cluster's time is more than `MAX_DIFFERENCE_MS` from both the store's cluster time and its wall clock.
-/// Passes without the header, which an earlier release does not send.
+/// Passes without the header.
 pub(super) fn check(core: &Core, headers: &HeaderMap) -> Result<()> {
     let header = headers
         .get(TIME_HEADER)

@@ -66,7 +66,7 @@ pub(crate) fn to_header(settings: &NodeSettings) -> String {
     serde_json::to_string(settings).unwrap_or_default()
 }
 
-/// The settings in a request. Empty if it comes from an earlier release.
+/// The settings in a request. Empty if it has no such header.
 pub(crate) fn from_headers(headers: &HeaderMap) -> NodeSettings {
     let value = headers.get(SETTINGS_HEADER);
     let settings = value.and_then(|value| serde_json::from_slice(value.as_bytes()).ok());

@@ -19,9 +19,6 @@
 //! So a node also listens for a while before it bootstraps. **A node that has heard of a cluster neither bootstraps nor
 //! yields,** also after a restart, because the cluster may stop calling. A reply of a member counts, and so does a
 //! member's call. With `cluster_id`, only the clusters that it accepts count.
-//!
-//! Older builds without claims send a join request instead. They read a rejection as "not a member" and may then
-//! bootstrap, so a join request also invalidates the round.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -423,16 +420,6 @@ impl Bootstrap {
                     StatusCode::OK,
                     &self.answer(body.claim, Instant::now()),
                 ))
-            }
-            Some(Target::Members) if parts.method == Method::POST => {
-                let state = &mut *self.state.lock();
-                if state.is_bootstrapping {
-                    let detail = "this node is bootstrapping a cluster";
-                    return Err(Error::new(Code::NoLeader, detail));
-                }
-                state.round += 1;
-                let detail = "this node belongs to no cluster yet";
-                Err(Error::new(Code::Unsupported, detail))
             }
             _ => Err(self.no_cluster()),
         }

@@ -172,21 +172,14 @@ async fn probe(
         }
     } else {
         let problem: Problem = serde_json::from_slice(&response_body).unwrap_or_default();
-        match Code::from_name(&problem.code) {
-            // An older build without claims.
-            Some(Code::RouteNotFound) => {}
-            Some(Code::Unsupported) => return ProbeResult::Unjoined(None),
+        return match Code::from_name(&problem.code) {
+            Some(Code::Unsupported) => ProbeResult::Unjoined(None),
             Some(Code::Unauthenticated) => {
                 let detail = "authentication required: give both nodes the same password_file or join_token_file";
-                return ProbeResult::Unreachable(format!("{address}: {detail}"));
+                ProbeResult::Unreachable(format!("{address}: {detail}"))
             }
-            _ => {
-                return ProbeResult::Unreachable(format!(
-                    "{address}: {status}: {}",
-                    problem.detail
-                ));
-            }
-        }
+            _ => ProbeResult::Unreachable(format!("{address}: {status}: {}", problem.detail)),
+        };
     }
     match identify(client, socket, address).await {
         Ok((cluster, has_leader)) => ProbeResult::Member(Found {

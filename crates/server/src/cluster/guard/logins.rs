@@ -5,7 +5,7 @@
 //! logins on or off node by node.
 //!
 //! Each node also keeps a local list (the *note*) of the settings that it has had itself, and requires those too. The
-//! note protects the node before it has applied its log, and while the other members run a release without the fact.
+//! note protects the node before it has applied its log.
 
 use std::collections::BTreeSet;
 
@@ -144,10 +144,9 @@ fn member_settings(cluster: &Cluster, own: &NodeSettings) -> Vec<Option<NodeSett
     members.keys().map(|id| reported.remove(id)).collect()
 }
 
-/// Whether every other member has a setting, apart from those that are dead or whose release does not report it.
+/// Whether every other member has a setting, apart from those that are dead.
 fn is_agreed(cluster: &Cluster, name: &str) -> bool {
     let reported = cluster.member_monitor.reported_settings();
-    let progress = cluster.member_monitor.reported_progress();
     let members = cluster.health().members;
     let mut others = members.iter().filter(|it| it.node != cluster.identity.node);
     !members.is_empty()
@@ -155,10 +154,7 @@ fn is_agreed(cluster: &Cluster, name: &str) -> bool {
             let Some(settings) = reported.get(&member.node) else {
                 return member.state == MemberState::Dead;
             };
-            // A member without a run ID is of an older release. A newer one reports its settings too, once it has
-            // started.
-            let is_older = progress.get(&member.node).is_some_and(|it| it.run == 0);
-            settings.has(name) || is_older && !settings.lacks(name)
+            settings.has(name)
         })
 }
 

@@ -443,26 +443,23 @@ async fn add_explains_what_is_wrong_with_the_address() {
     }
     store.put(WITH_DATA, "k", "v").await;
 
-    // An older build, and a program that is not FirnDB.
+    // A program that is not FirnDB.
     let other = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let other_address = other.local_addr().unwrap().to_string();
     tokio::spawn(async move {
-        let older = r#"{"type":"","title":"","status":404,"detail":"","code":"route_not_found"}"#;
-        for body in [older, "<h1>Not found</h1>"] {
-            let (mut stream, mut request) = (other.accept().await.unwrap().0, Vec::new());
-            while !request.ends_with(b"null") {
-                assert!(stream.read_buf(&mut request).await.unwrap() > 0);
-            }
-            let length = body.len();
-            let reply = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {length}\r\n\r\n{body}");
-            stream.write_all(reply.as_bytes()).await.unwrap();
+        let body = "<h1>Not found</h1>";
+        let (mut stream, mut request) = (other.accept().await.unwrap().0, Vec::new());
+        while !request.ends_with(b"null") {
+            assert!(stream.read_buf(&mut request).await.unwrap() > 0);
         }
+        let length = body.len();
+        let reply = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {length}\r\n\r\n{body}");
+        stream.write_all(reply.as_bytes()).await.unwrap();
     });
     for (address, part) in [
         ("nonsense".into(), "write host:port"),
         (firn_testkit::address::free_address(), "cannot reach"),
         (store.peer_address(SECOND), "cannot reach"),
-        (other_address.clone(), "older build"),
         (other_address, "does not serve FirnDB"),
         (http(&store, STANDALONE), "standalone server"),
         (http(&store, WITH_DATA), "without data"),
