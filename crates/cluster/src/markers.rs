@@ -1,7 +1,7 @@
 //! Marker files: how releases up to 0.1.2 store a node's state, with one small text file for each part.
+//! Releases up to 0.1.5 write them too, below format version 9. This build only reads and removes them.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::str::FromStr;
 
 use crate::cluster_id::ClusterId;
@@ -27,8 +27,7 @@ const MEMBERS: &str = "FIRN-MEMBERS";
 const TERMS: &str = "FIRN-TERMS";
 const SHARDS: &str = "FIRN-SHARDS";
 
-/// All marker files, fences first. They are written in this order and removed in reverse, so that a crash in the middle
-/// of a change leaves the node fenced.
+/// All marker files.
 pub(crate) const NAMES: [&str; 17] = [
     RECOVERING,
     FORKED,
@@ -73,15 +72,6 @@ fn marker_of(reason: Reason) -> &'static str {
     listed.map_or(FORKED, |(name, _)| name)
 }
 
-fn lines(items: impl Iterator<Item = impl Display>) -> Option<String> {
-    let lines = Vec::from_iter(items.map(|item| item.to_string()));
-    (!lines.is_empty()).then(|| lines.join("\n"))
-}
-
-fn pair_lines(pairs: &BTreeMap<impl Display, impl Display>) -> Option<String> {
-    lines(pairs.iter().map(|(key, value)| format!("{key} {value}")))
-}
-
 fn parse_pair<K: FromStr, V: FromStr>(line: &str) -> Option<(K, V)> {
     let (key, value) = line.split_once(' ')?;
     Some((key.parse().ok()?, value.parse().ok()?))
@@ -91,37 +81,6 @@ fn parse_sighting(line: &str) -> Option<(u64, Sighting)> {
     let (node, rest) = line.split_once(' ')?;
     let (index, run) = parse_pair(rest)?;
     Some((node.parse().ok()?, Sighting { index, run }))
-}
-
-/// Converts `state` to the marker files that an earlier release reads.
-pub(crate) fn encode(state: &State) -> Markers {
-    let members = state.members.iter();
-    let members = members.map(|(node, seen)| format!("{node} {} {}", seen.index, seen.run));
-    let shards = state.shards.as_ref();
-    let mut markers = Markers::new();
-    for (name, text) in [
-        (BEHIND, state.behind.clone()),
-        (ERASING, state.erasing.clone()),
-        (FOUNDED, state.founded_at.clone()),
-        (REJOINED, state.stays_learner.then(String::new)),
-        (STANDBY, state.standby_ms.map(|ms| ms.to_string())),
-        (LOGIN, state.logins.clone()),
-        (PREDECESSORS, lines(state.predecessors.iter())),
-        (KNOWN, lines(state.known.iter())),
-        (SEEDS, pair_lines(&state.seeds)),
-        (MEMBERS, lines(members)),
-        (TERMS, pair_lines(&state.terms)),
-        (
-            SHARDS,
-            shards.map(|all| pair_lines(all).unwrap_or_default()),
-        ),
-    ] {
-        markers.extend(text.map(|text| (name, text)));
-    }
-    if let Some(fence) = &state.fence {
-        markers.insert(marker_of(fence.reason), fence.finding.clone());
-    }
-    markers
 }
 
 fn decode_fence(markers: &Markers, saved: Option<Fence>) -> Option<Fence> {

@@ -6,12 +6,11 @@
 //!
 //! It is replaced atomically and durably, so a crash leaves the old state or the new one.
 //!
-//! # Going back to an earlier release
+//! # Marker files
 //!
-//! Until the directory has format version 9, it may be run by release 0.1.2, which knows only marker files. So until
-//! then every change is written to the markers first, and `has_markers` is set, which means that the markers win where
-//! they differ from this file. The first save after the upgrade clears `has_markers`, and then removes the markers.
-//! Markers that a crash leaves at that point are ignored.
+//! Earlier releases keep the state in marker files. If this file is missing or has `has_markers` set, the markers win
+//! where they differ from it. The first save clears `has_markers`, and then removes the markers. Markers that a crash
+//! leaves at that point are ignored.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -19,7 +18,6 @@ use std::sync::Arc;
 
 use firn_io::fs::Fs;
 use firn_io::fs::owner::read_prefix;
-use firn_replica::data_dir::DataDir;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::{FIRST_NODE, Identity};
@@ -28,8 +26,6 @@ use crate::state::State;
 
 const FILE: &str = "FIRN-STATE";
 const VERSION: u32 = 1;
-/// The newest format version that a release with marker files opens.
-const LAST_FORMAT_WITH_MARKERS: u16 = 8;
 /// Maximum bytes that are read from the state file or a marker.
 const MAX_BYTES: usize = 256 << 10;
 
@@ -117,72 +113,50 @@ impl StateFile {
     /// # Errors
     /// As [`StateFile::save`].
     pub fn update(&mut self, change: &mut dyn FnMut(&mut State)) -> Result<(), String> {
-        let home = DataDir::open_read_only(Arc::clone(&self.fs), &self.dir);
-        let home = home.map_err(|error| error.to_string())?;
         let mut state = self.state().clone();
         change(&mut state);
-        self.save(state, home.map_or(0, |home| home.format_version()))
+        self.save(state)
     }
 
-    /// Durably stores `state`. `format_version` is the directory's, and decides whether marker files are written too.
-    /// Writes only what has changed.
+    /// Durably stores `state`, if it has changed or is still in marker files.
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn save(&mut self, state: State, format_version: u16) -> Result<(), String> {
-        let has_markers = format_version <= LAST_FORMAT_WITH_MARKERS;
-        let stored = Stored {
-            version: VERSION,
-            has_markers,
-            state,
-        };
-        self.write(stored).map_err(|error| error.to_string())
+    pub fn save(&mut self, state: State) -> Result<(), String> {
+        self.write(state).map_err(|error| error.to_string())
     }
 
-    fn write(&mut self, stored: Stored) -> firn_io::Result<()> {
-        if stored.has_markers != self.stored.has_markers || stored.state != self.stored.state {
+    fn write(&mut self, state: State) -> firn_io::Result<()> {
+        let path = self.dir.join(FILE);
+        let has_old_files =
+            self.stored.has_markers && (!self.markers.is_empty() || self.fs.exists(&path)?);
+        if has_old_files || state != self.stored.state {
             if !self.fs.exists(&self.dir)? {
                 self.fs.create_private_dir_durable(&self.dir)?;
             }
-            if stored.has_markers {
-                self.write_markers(&markers::encode(&stored.state))?;
-            }
+            let stored = Stored {
+                version: VERSION,
+                has_markers: false,
+                state,
+            };
             // Serializing a plain struct cannot fail.
             let text = serde_json::to_string(&stored).unwrap_or_default();
-            self.write_line(FILE, &text)?;
+            self.fs.write_whole(&path, format!("{text}\n").as_bytes())?;
             self.stored = stored;
         }
-        if self.stored.has_markers {
-            return Ok(());
-        }
-        self.write_markers(&Markers::new())
+        self.remove_markers()
     }
 
-    fn write_markers(&mut self, wanted: &Markers) -> firn_io::Result<()> {
-        for name in markers::NAMES {
-            if let Some(text) = wanted.get(name)
-                && self.markers.get(name) != Some(text)
-            {
-                self.write_line(name, text)?;
-                self.markers.insert(name, text.clone());
+    fn remove_markers(&mut self) -> firn_io::Result<()> {
+        while let Some(marker) = self.markers.first_entry() {
+            let path = self.dir.join(marker.key());
+            if self.fs.exists(&path)? {
+                self.fs.remove_file(&path)?;
             }
-        }
-        for name in markers::NAMES.into_iter().rev() {
-            if self.markers.contains_key(name) && !wanted.contains_key(name) {
-                let path = self.dir.join(name);
-                if self.fs.exists(&path)? {
-                    self.fs.remove_file(&path)?;
-                }
-                self.fs.sync_dir(&self.dir)?;
-                self.markers.remove(name);
-            }
+            self.fs.sync_dir(&self.dir)?;
+            marker.remove();
         }
         Ok(())
-    }
-
-    fn write_line(&self, name: &str, text: &str) -> firn_io::Result<()> {
-        self.fs
-            .write_whole(&self.dir.join(name), format!("{text}\n").as_bytes())
     }
 
     fn read(&self, name: &str) -> Result<Option<String>, String> {
@@ -238,9 +212,7 @@ mod tests {
     fn golden_markers_become_one_file_at_the_upgrade() {
         let disk = disk_with(&RELEASED);
         let state = open(&disk).state().clone();
-        let released = RELEASED.map(|(name, text)| (name, text.to_owned()));
-        assert_eq!(markers::encode(&state), Markers::from(released));
-        open(&disk).save(state, 9).unwrap();
+        open(&disk).save(state).unwrap();
         assert_eq!(disk.files(), [Path::new("/d/FIRN-STATE")]);
         let golden = concat!(
             r#"{"version":1,"has_markers":false,"state":{"fence":null,"behind":"older","erasing":"node 7","#,
@@ -275,7 +247,6 @@ mod tests {
             let state = open(&disk_with(&[(name, text)])).state().clone();
             assert!(state.is_fenced_as(reason), "{name}");
             assert_eq!(state.refusal().is_some(), stops, "{name}");
-            assert!(markers::encode(&state).contains_key(name));
             assert!(!state.fence.unwrap().to_string().contains("empty"));
         }
         let fs = Arc::new(disk_with(&[("FIRN-CLUSTER-EXISTS", "x")])) as _;
@@ -288,17 +259,33 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_release_changes_counts_until_the_upgrade() {
-        let disk = disk_with(&[]);
+    fn markers_win_over_the_file_of_an_earlier_release_until_the_first_save() {
         let fence = Some(Fence::new(Reason::OriginalServes, "x"));
-        open(&disk)
-            .update(&mut |state| state.fence.clone_from(&fence))
-            .unwrap();
+        let stored = Stored {
+            version: VERSION,
+            has_markers: true,
+            state: State {
+                fence: fence.clone(),
+                ..State::default()
+            },
+        };
+        let text = serde_json::to_string(&stored).unwrap();
+        let disk = disk_with(&[(FILE, &text), ("FIRN-FORKED", "x")]);
         assert_eq!(open(&disk).state().fence, fence);
         disk.remove_file(Path::new("/d/FIRN-FORKED")).unwrap();
         assert_eq!(open(&disk).state().fence, None);
         disk.write_file("/d/FIRN-COPY", b"x").unwrap();
+        open(&disk).update(&mut |_| {}).unwrap();
+        assert_eq!(disk.files(), [Path::new("/d/FIRN-STATE")]);
+        disk.write_file("/d/FIRN-FORKED", b"x").unwrap();
         assert!(open(&disk).state().is_fenced_as(Reason::Copy));
+    }
+
+    #[test]
+    fn an_empty_state_creates_no_file() {
+        let disk = disk_with(&[]);
+        open(&disk).update(&mut |_| {}).unwrap();
+        assert!(disk.files().is_empty());
     }
 
     #[test]
@@ -317,7 +304,7 @@ mod tests {
         }));
         let mut file = StateFile::open(&(Arc::new(faulty) as _), Path::new("/d"), None).unwrap();
         let state = file.state().clone();
-        file.save(state.clone(), 9).unwrap();
+        file.save(state.clone()).unwrap();
         let images = images.lock().unwrap();
         assert!(images.len() > 50);
         for image in images.iter() {

@@ -127,10 +127,10 @@ fn a_start_without_the_flag_completes_an_interrupted_deletion_and_bootstraps_not
     let entries = std::fs::read_dir(&node.dir).unwrap();
     let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name()).collect();
     names.sort();
-    assert_eq!(
-        names,
-        ["FIRN-CLUSTER-EXISTS", "FIRN-REJOINED", "FIRN-STATE"]
-    );
+    assert_eq!(names, ["FIRN-STATE"]);
+    let state = node.saved_state();
+    assert_eq!(state["fence"]["reason"], "second_cluster");
+    assert_eq!(state["stays_learner"], true);
 }
 
 #[test]

@@ -6,7 +6,7 @@
 //! | Part | In this simulation |
 //! |---|---|
 //! | `decide`, the rules of replacements, the commands' changes of the state, new IDs | real: `firn-cluster` |
-//! | the state file, with and without the markers of earlier releases | real, on a disk in memory |
+//! | the state file | real, on a disk in memory |
 //! | Raft | a model: in each tick, the best log with a quorum of votes leads, and commits at once |
 //! | gathering evidence, joining, backups, the catalog and the repair of two shards | a model of the server's tasks |
 //! | the network | two sides that may be cut off from each other; no delays |

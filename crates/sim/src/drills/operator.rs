@@ -253,7 +253,6 @@ impl Operator<'_> {
     fn new_dir(&mut self, host: Host, identity: Identity, cluster_id: Option<ClusterId>) -> Dir {
         Dir {
             disk: MemFs::new(),
-            format_version: if self.rng.one_in(4) { 8 } else { 9 },
             settings: Settings {
                 identity,
                 cluster_id,

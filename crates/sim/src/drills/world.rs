@@ -82,7 +82,6 @@ impl Data {
 #[derive(Debug)]
 pub(super) struct Dir {
     pub(super) disk: MemFs,
-    pub(super) format_version: u16,
     pub(super) settings: Settings,
     pub(super) join: Option<Host>,
     /// The host at which the node's cluster expects it. A copy of the directory may run elsewhere.
@@ -103,7 +102,7 @@ impl Dir {
     }
 
     pub(super) fn store(&self, state: State) {
-        self.file().save(state, self.format_version).unwrap();
+        self.file().save(state).unwrap();
     }
 
     /// A snapshot of its volume.

@@ -187,11 +187,10 @@ impl Guard {
     pub(crate) async fn save(&self) -> Result<(), String> {
         let file = Arc::clone(&self.file);
         let current = Arc::clone(&self.current);
-        let format_version = self.node.format_version();
         let saving = tasks::spawn_blocking(move || {
             let mut file = file.lock();
             let state = current.lock().decision.state.clone();
-            file.save(state, format_version)
+            file.save(state)
         });
         let saved = saving.await.unwrap_or_else(|error| Err(error.to_string()));
         saved.map_err(|error| format!("cannot save the node's state: {error}"))
