@@ -51,15 +51,13 @@ impl Node {
         announced: Member,
     ) -> BoxFuture<'a, Result<AddressUpdateResponse>> {
         Box::pin(async move {
-            let request = Request::AddressUpdate(self.inner.id, announced)
-                .encode()
-                .into();
-            let transport = &self.inner.node_env.transport;
-            let answer = transport.call(peer, Class::Urgent, request, ANNOUNCE_TIMEOUT);
-            let answer = answer
+            let inner = &self.inner;
+            let request = Request::AddressUpdate(inner.id, announced);
+            let call = inner.call_peer(peer, Class::Urgent, &request, ANNOUNCE_TIMEOUT);
+            match call
                 .await
-                .map_err(|error| Error::Unknown(error.to_string()))?;
-            match Response::decode(&answer)? {
+                .map_err(|error| Error::Unknown(error.to_string()))?
+            {
                 Response::AddressUpdate(answer) => Ok(answer),
                 other => Err(Error::Protocol(format!("{other:?}"))),
             }

@@ -195,12 +195,11 @@ impl Inner {
         let responds = self.responds(&status, id);
         let member = status.membership.nodes.remove(&id).filter(|_| responds);
         let address = member.ok_or(Absence::Unavailable)?.address;
-        let request = Request::Digest(request.clone()).encode().into();
+        let request = Request::Digest(request.clone());
         let peer = Peer { id, address };
-        let transport = &self.node_env.transport;
-        let call = transport.call(&peer, Class::Call, request, self.digest_timeout());
-        match call.await.map(|answer| Response::decode(&answer)) {
-            Ok(Ok(Response::Digest(Some(digest)))) => Ok(digest),
+        let call = self.call_peer(&peer, Class::Call, &request, self.digest_timeout());
+        match call.await {
+            Ok(Response::Digest(Some(digest))) => Ok(digest),
             _ => Err(Absence::Unavailable),
         }
     }
@@ -312,15 +311,14 @@ impl Inner {
     async fn publish_comparison(&self) {
         let state = self.change_comparison(|state| state.clone());
         let status = self.status();
-        let request: bytes::Bytes = Request::Comparison(state).encode().into();
+        let request = Request::Comparison(state);
         let mut calls = Vec::new();
         for (&id, member) in &status.membership.nodes {
             if id != self.id && self.responds(&status, id) {
                 let address = member.address.clone();
                 let time_limit = self.options.timing.election_max;
-                let transport = &self.node_env.transport;
                 let peer = Peer { id, address };
-                calls.push(transport.call(&peer, Class::Call, request.clone(), time_limit));
+                calls.push(self.call_peer(&peer, Class::Call, &request, time_limit));
             }
         }
         // A member that misses the state gets the next one.

@@ -283,16 +283,11 @@ impl Inner {
         for (&id, member) in others.filter(|(id, _)| **id != self.id) {
             let address = member.address.clone();
             let request = Request::DiskHealth(reference_for(id, status, &reports));
-            let call = self.node_env.transport.call(
-                &Peer { id, address },
-                Class::Urgent,
-                request.encode().into(),
-                self.options.timing.election_max,
-            );
+            let time_limit = self.options.timing.election_max;
+            let call = self.call_peer(&Peer { id, address }, Class::Urgent, &request, time_limit);
             let inner = Arc::clone(self);
             self.spawn(async move {
-                let Ok(answer) = call.await else { return };
-                let Ok(Response::DiskHealth(report)) = Response::decode(&answer) else {
+                let Ok(Response::DiskHealth(report)) = call.await else {
                     return;
                 };
                 let reports = &mut inner.disk_monitor.state.lock().reports;

@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use firn_engine::{Headroom, LogSpace};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -203,9 +202,7 @@ impl Inner {
 
     /// Announces the cluster's write limit to the other voters and collects their own limits.
     async fn query_limits(&self, status: &Status) {
-        let request: Bytes = Request::DiskSpace(self.disk_space.cluster_limit.get())
-            .encode()
-            .into();
+        let request = Request::DiskSpace(self.disk_space.cluster_limit.get());
         let timeout = self.options.timing.election_max;
         let mut others = status.voters();
         others.remove(&self.id);
@@ -219,17 +216,11 @@ impl Inner {
             .filter_map(|id| {
                 let address = status.membership.nodes.get(&id)?.address.clone();
                 let peer = Peer { id, address };
-                let call =
-                    self.node_env
-                        .transport
-                        .call(&peer, Class::Urgent, request.clone(), timeout);
-                Some((id, call))
+                Some((id, self.call_peer(&peer, Class::Urgent, &request, timeout)))
             })
             .collect();
         for (id, call) in calls {
-            if let Ok(answer) = call.await
-                && let Ok(Response::DiskSpace(limit)) = Response::decode(&answer)
-            {
+            if let Ok(Response::DiskSpace(limit)) = call.await {
                 self.disk_space.voter_limits.lock().insert(id, limit);
             }
         }

@@ -237,11 +237,13 @@ impl Inner {
         let began = Instant::now();
         let time_limit = self.options.timing.election_min;
         while self.may_replace(leader).await {
-            let bytes = Request::PreVote(request).encode().into();
-            let transport = &self.node_env.transport;
-            let call = transport.call(&voter, Class::Urgent, bytes, time_limit);
-            if let Ok(answer) = call.await
-                && let Ok(Response::Vote(answer)) = Response::decode(&answer)
+            let call = self.call_peer(
+                &voter,
+                Class::Urgent,
+                &Request::PreVote(request),
+                time_limit,
+            );
+            if let Ok(Response::Vote(answer)) = call.await
                 && answer.granted
             {
                 return Some(voter.id);

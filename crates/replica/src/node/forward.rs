@@ -124,37 +124,32 @@ impl Node {
             let Some(leader) = self.inner.forward_target() else {
                 return Ok(None);
             };
-            let request = Request::Forward(call).encode().into();
-            let transport = &self.inner.node_env.transport;
+            let request = Request::Forward(call);
             let limit = self.request_timeout();
+            let send = |limit| self.inner.call_peer(&leader, Class::Call, &request, limit);
             let answer = if may_be_slow {
                 tokio::select! {
                     biased;
-                    answer = transport.call(&leader, Class::Call, request, limit.max(SLOW_CALL_TIMEOUT)) => answer,
+                    answer = send(limit.max(SLOW_CALL_TIMEOUT)) => answer,
                     () = self.inner.leader_lost_after(&leader, limit) => Err(TransportError::Timeout),
                 }
             } else {
-                transport.call(&leader, Class::Call, request, limit).await
+                send(limit).await
             };
-            let answer = match answer {
-                Ok(answer) => answer,
+            match answer {
+                Ok(Response::Forward(answer)) => Ok(Some(answer)),
+                Ok(Response::Refused(Refusal::NotLeader(_))) => Ok(None),
+                Ok(other) => Err(Error::Unknown(format!(
+                    "unexpected response from the leader: {other:?}"
+                ))),
                 Err(TransportError::Unreachable(_)) => {
                     // Suspend calls for a while, so that requests run on this node without trying the leader first.
                     let now = self.inner.node_env.env.clock.monotonic();
                     *self.inner.forward_backoff.lock() = Some((leader.id, now + FORWARD_BACKOFF));
-                    return Ok(None);
+                    Ok(None)
                 }
-                Err(error) => {
-                    return Err(Error::Unknown(format!(
-                        "request to the leader failed: {error}"
-                    )));
-                }
-            };
-            match Response::decode(&answer) {
-                Ok(Response::Forward(answer)) => Ok(Some(answer)),
-                Ok(Response::Refused(Refusal::NotLeader(_))) => Ok(None),
-                other => Err(Error::Unknown(format!(
-                    "unexpected response from the leader: {other:?}"
+                Err(error) => Err(Error::Unknown(format!(
+                    "request to the leader failed: {error}"
                 ))),
             }
         })
@@ -186,10 +181,13 @@ impl Node {
         Box::pin(async move {
             let address = self.inner.status().membership.nodes.remove(&id)?.address;
             let peer = Peer { id, address };
-            let request = Request::Forward(call).encode().into();
-            let transport = &self.inner.node_env.transport;
-            let answer = transport.call(&peer, Class::Call, request, self.request_timeout());
-            match Response::decode(&answer.await.ok()?) {
+            let request = Request::Forward(call);
+            let limit = self.request_timeout();
+            match self
+                .inner
+                .call_peer(&peer, Class::Call, &request, limit)
+                .await
+            {
                 Ok(Response::Forward(answer)) => Some(answer),
                 _ => None,
             }
@@ -252,11 +250,9 @@ impl Inner {
 
     async fn send_broadcasts(self: Arc<Self>, mut receiver: mpsc::Receiver<(Peer, Bytes)>) {
         while let Some((peer, call)) = receiver.recv().await {
-            let request = Request::Forward(call).encode().into();
-            let transport = &self.node_env.transport;
-            let _ = transport
-                .call(&peer, Class::Call, request, BROADCAST_TIMEOUT)
-                .await;
+            let request = Request::Forward(call);
+            let sent = self.call_peer(&peer, Class::Call, &request, BROADCAST_TIMEOUT);
+            let _ = sent.await;
         }
     }
 

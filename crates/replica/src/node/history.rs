@@ -386,9 +386,8 @@ impl Inner {
         let address = self.status().membership.nodes.remove(&id)?.address;
         let peer = Peer { id, address };
         let time_limit = self.options.timing.election_max;
-        let transport = &self.node_env.transport;
-        let call = transport.call(&peer, Class::Urgent, request.encode().into(), time_limit);
-        Response::decode(&call.await.ok()?).ok()
+        let call = self.call_peer(&peer, Class::Urgent, &request, time_limit);
+        call.await.ok()
     }
 
     /// Asks a node for a sample of its log. Returns this node's sample and the other's.

@@ -61,10 +61,9 @@ impl Node {
         time_limit: Duration,
     ) -> BoxFuture<'a, Result<Bytes>> {
         Box::pin(async move {
-            let request = Request::Ping.encode().into();
-            let transport = &self.inner.node_env.transport;
-            let answer = transport.call(peer, Class::Urgent, request, time_limit);
-            match Response::decode(&answer.await.map_err(|_| Error::NoQuorum)?)? {
+            let inner = &self.inner;
+            let call = inner.call_peer(peer, Class::Urgent, &Request::Ping, time_limit);
+            match call.await.map_err(|_| Error::NoQuorum)? {
                 Response::Ping(reply) => Ok(reply),
                 other => Err(Error::Protocol(format!("{other:?}"))),
             }

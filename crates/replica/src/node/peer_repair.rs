@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use firn_engine::key::FileId;
 use firn_engine::version::KeyRange;
 use firn_engine::{Damage, Db, RangeView, RepairOutcome, ViewEntry};
@@ -286,15 +285,11 @@ impl Inner {
             range: range.clone(),
             at_least: damage.newest,
         });
-        let request = Bytes::from(request.encode());
         let timeout = self.options.request_timeout;
         for _ in 0..others.len() {
             if let Some(peer) = others.front() {
-                let transport = &self.node_env.transport;
-                let call = transport.call(peer, Class::Bulk, request.clone(), timeout);
-                if let Ok(answer) = call.await
-                    && let Ok(Response::View(Some(view))) = Response::decode(&answer)
-                {
+                let call = self.call_peer(peer, Class::Bulk, &request, timeout);
+                if let Ok(Response::View(Some(view))) = call.await {
                     let makes_progress = view.next.as_ref().is_none_or(|next| *next > range.start);
                     if view.seqno >= damage.newest
                         && view.range.start == range.start

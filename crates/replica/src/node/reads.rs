@@ -185,15 +185,13 @@ impl Inner {
 
     async fn ask_leader(&self, leader: &Peer, request: Request) -> Result<Response> {
         let time_limit = self.options.timing.election_max * 2;
-        let transport = &self.node_env.transport;
-        let call = transport.call(leader, Class::Urgent, request.encode().into(), time_limit);
+        let call = self.call_peer(leader, Class::Urgent, &request, time_limit);
         let (term, _) = self.term_and_leader();
-        let bytes = tokio::select! {
+        tokio::select! {
             biased;
-            answer = call => answer.map_err(|_| Error::NoQuorum)?,
-            () = self.failed_over(term) => return Err(Error::NoQuorum),
-        };
-        Ok(Response::decode(&bytes)?)
+            answer = call => answer.map_err(|_| Error::NoQuorum),
+            () = self.failed_over(term) => Err(Error::NoQuorum),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
-//! Handlers for requests from other nodes: votes, appends, snapshots and leadership transfers.
+//! Sends requests to other nodes, and handles theirs: votes, appends, snapshots and leadership transfers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::{
@@ -21,9 +22,26 @@ use crate::raft::errors::refusal;
 use crate::raft::machine::raft_snapshot;
 use crate::raft::rt::LocalInstant;
 use crate::transfer::Declined;
+use crate::transport::{Class, Peer, TransportError};
 use crate::types::{Entry, Vote};
 
 impl Inner {
+    /// Sends a request to another node at once, and returns a future for its response. A response that cannot be
+    /// decoded counts as lost.
+    pub(super) fn call_peer(
+        &self,
+        peer: &Peer,
+        class: Class,
+        request: &Request,
+        time_limit: Duration,
+    ) -> impl Future<Output = std::result::Result<Response, TransportError>> + use<> {
+        let transport = &self.node_env.transport;
+        let call = transport.call(peer, class, request.encode().into(), time_limit);
+        async {
+            Response::decode(&call.await?).map_err(|error| TransportError::Lost(error.to_string()))
+        }
+    }
+
     pub(super) async fn handle_request(self: &Arc<Self>, request: &Bytes) -> Response {
         let request = match Request::decode(request) {
             Ok(request) => request,

@@ -119,13 +119,9 @@ impl Inner {
 
     /// The leader's wall clock and cluster time, if it answers and knows the time.
     async fn clocks_of(&self, leader: &Peer) -> Option<(u64, u64)> {
-        let request = Request::Time(None).encode().into();
         let time_limit = self.options.timing.election_max;
-        let call = self
-            .node_env
-            .transport
-            .call(leader, Class::Urgent, request, time_limit);
-        match Response::decode(&call.await.ok()?) {
+        let call = self.call_peer(leader, Class::Urgent, &Request::Time(None), time_limit);
+        match call.await {
             Ok(Response::Time { wall_ms, time_ms }) => Some((wall_ms, time_ms?)),
             _ => None,
         }
@@ -171,17 +167,16 @@ impl Inner {
     ) -> Option<Vec<ClockSample>> {
         let status = self.status();
         let voters: BTreeSet<NodeId> = status.membership.voters.iter().flatten().copied().collect();
-        let request: bytes::Bytes = Request::Time(sent_ms).encode().into();
+        let request = Request::Time(sent_ms);
         let time_limit = self.options.timing.election_max * 2;
         let (wall_ms, time_ms) = self.local_clocks();
         let mut samples = vec![self.time.sample(wall_ms, time_ms)];
         let (mut answers, mut calls) = (1, FuturesUnordered::new());
         for &id in voters.iter().filter(|id| **id != self.id) {
-            let transport = &self.node_env.transport;
             if let Some(member) = status.membership.nodes.get(&id) {
                 let address = member.address.clone();
                 let peer = Peer { id, address };
-                calls.push(transport.call(&peer, Class::Urgent, request.clone(), time_limit));
+                calls.push(self.call_peer(&peer, Class::Urgent, &request, time_limit));
             }
         }
         let has_majority = |answers: usize| answers > voters.len() / 2;
@@ -196,9 +191,9 @@ impl Inner {
             let Ok(Some(answer)) = timeout(max_wait, calls.next()).await else {
                 break;
             };
-            let Ok(bytes) = answer else { continue };
+            let Ok(response) = answer else { continue };
             answers += 1;
-            if let Ok(Response::Time { wall_ms, time_ms }) = Response::decode(&bytes) {
+            if let Response::Time { wall_ms, time_ms } = response {
                 samples.push(self.time.sample(wall_ms, time_ms));
             }
         }
