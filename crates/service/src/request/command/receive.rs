@@ -132,32 +132,27 @@ impl Core {
             subscribers.inspect(|subscribers| subscribers.deliver(published));
             return Vec::new();
         }
-        if let [RESERVE_CALL, call @ ..] = message {
-            self.precedence().receive(call);
-            return Vec::new();
+        let answer = match message {
+            [RESERVE_CALL, call @ ..] => {
+                self.precedence().receive(call);
+                Some(Vec::new())
+            }
+            [SNAPSHOT_CALL, call @ ..] => {
+                Some(self.inner.range_reader.snapshots.answer(call).await)
+            }
+            [Self::ADMIN_CALL, call @ ..] if let Some(handler) = self.inner.admin_handler.get() => {
+                handler(self, call).await
+            }
+            [USERS_CALL] => Some(self.store().answer_users_call().await),
+            [UPGRADE_FOR_SHARDS] => Some(self.shards().admin.answer_upgrade().await),
+            [RELAYED, ..] => subscribers.and_then(|subscribers| subscribers.answer(message)),
+            _ => None,
+        };
+        // Any other message is a request, or is refused as one that cannot be decoded.
+        match answer {
+            Some(answer) => answer,
+            None => wire::encode_answer(&self.run_forwarded(message, unblock).await, 0),
         }
-        if let [SNAPSHOT_CALL, call @ ..] = message {
-            return self.inner.range_reader.snapshots.answer(call).await;
-        }
-        if let [Self::ADMIN_CALL, call @ ..] = message
-            && let Some(handler) = self.inner.admin_handler.get()
-            && let Some(answer) = handler(self, call).await
-        {
-            return answer;
-        }
-        if message == [USERS_CALL] {
-            return self.store().answer_users_call().await;
-        }
-        if message == [UPGRADE_FOR_SHARDS] {
-            return self.shards().admin.answer_upgrade().await;
-        }
-        // Without a RESP front end, fall through. The call is then refused like one that this build does not know.
-        if message.first() == Some(&RELAYED)
-            && let Some(answer) = subscribers.and_then(|subscribers| subscribers.answer(message))
-        {
-            return answer;
-        }
-        wire::encode_answer(&self.run_forwarded(message, unblock).await, 0)
     }
 
     async fn run_forwarded(&self, message: &[u8], unblock: &Arc<Unblock>) -> AttemptResult {
