@@ -48,7 +48,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,12 +59,11 @@ use openraft::{Raft, ServerState};
 use openraft_rt::{Instant as _, WatchReceiver};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::cancellation;
-use crate::clock_offset::ClockOffset;
 use crate::command::Write;
 use crate::error::{Error, Result};
 use crate::log_store::LogStore;
@@ -74,16 +73,16 @@ use crate::node::comparison::Comparison;
 use crate::node::disk_health::DiskMonitor;
 use crate::node::disk_space::DiskSpace;
 use crate::node::election::Election;
+use crate::node::forward::Calls;
 use crate::node::handover::Handover;
 use crate::node::history::History;
 use crate::node::leader_loss::LeaderWatch;
-use crate::node::reads::PendingRead;
+use crate::node::reads::Reads;
 use crate::node::stall_detector::StallDetector;
+use crate::node::time::Timestamps;
 use crate::node::writes::{Source, Writes};
 use crate::outcome::Outcome;
 use crate::raft::config::{Types, log_id, membership};
-use crate::raft::election_backoff::ElectionBackoff;
-use crate::raft::lease::LeaseDemand;
 use crate::raft::machine::RaftMachine;
 use crate::raft::rt::LocalInstant;
 use crate::replicator::{MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written};
@@ -238,35 +237,10 @@ struct Inner {
     process: Option<Arc<SimProcess>>,
     options: NodeOptions,
     writes: Writes,
-    reads: Queue<PendingRead>,
-    /// The last term in which this node started a leadership transfer. It has no lease in that term.
-    transfer_term: Arc<AtomicU64>,
+    reads: Reads,
     time: ClusterTime,
-    clock_offset: Arc<ClockOffset>,
-    call_handler: Mutex<Option<CallHandler>>,
-    /// The number of writes and calls of other nodes that this node is serving.
-    forwarded_requests: AtomicUsize,
-    /// The check that may delay forwarded writes.
-    write_gate: Mutex<Option<WriteGate>>,
-    /// Per-peer queues of the calls sent by [`Node::broadcast`].
-    broadcast_queues: Mutex<BTreeMap<NodeId, mpsc::Sender<(Peer, Bytes)>>>,
-    /// A leader that a forwarded call failed to reach, and the monotonic time until which it is sent no calls.
-    forward_backoff: Mutex<Option<(NodeId, Duration)>>,
-    /// The last term in which this node, as leader, established cluster time.
-    time_term: AtomicU64,
-    /// Whether this node has proposed a value with a TTL. Cluster time must not jump after that.
-    has_ttls: AtomicBool,
-    /// How many more probes must make overdue keys expire, for the sake of stale reads. See [`Node::probe_reads`].
-    fresh_probes_left: AtomicU64,
-    /// The earliest time that an entry of this leader can have, in Unix milliseconds.
-    first_entry_time_ms: AtomicU64,
-    expiry_holds: Arc<firn_engine::ExpiryHolds>,
-    /// Monotonic time until which reads do not wait for a time entry, because the last one could not be written.
-    time_entry_backoff_until: Mutex<Duration>,
-    /// Until this instant, a leader may hold a lease that this node granted before it restarted.
-    restart_lease_until: Option<LocalInstant>,
-    /// If the node had discarded its data when it started, the entry that a log must reach to get its vote.
-    floor: Option<LogId>,
+    timestamps: Timestamps,
+    calls: Calls,
     is_closed: AtomicBool,
     /// The term in which this node leads but has lost contact with its quorum, or else [`NO_TERM`]. Storing the term,
     /// and not a flag, ends the isolation as soon as a new term begins, although the field is updated only
@@ -275,8 +249,6 @@ struct Inner {
     stall_detector: StallDetector,
     leader_watch: LeaderWatch,
     election: Election,
-    lease_demand: Arc<LeaseDemand>,
-    election_backoff: Arc<ElectionBackoff>,
     disk_space: DiskSpace,
     disk_monitor: DiskMonitor,
     handover: Handover,
@@ -318,7 +290,7 @@ impl Node {
         Box::pin(async move {
             let inner = Arc::clone(&self.inner);
             self.on_runtime(async move {
-                if inner.floor.is_some() {
+                if inner.election.floor().is_some() {
                     return Err(already_a_member());
                 }
                 let result = inner.raft.initialize(members).await;
@@ -479,7 +451,7 @@ impl Node {
         inner.is_closed.store(true, Ordering::Release);
         inner.log.abort_blocked_writes();
         inner.writes.wake();
-        inner.reads.notify.notify_one();
+        inner.reads.wake();
         // An error means that the runtime, and with it the node, is already gone.
         let _ = self
             .on_runtime(async move {
@@ -683,7 +655,7 @@ impl Inner {
                 let _ = pending.answer.send(Err(error()));
             }
         }
-        for pending in self.reads.items.lock().drain(..) {
+        for pending in self.reads.take_all() {
             let _ = pending.answer.send(Err(error()));
         }
     }

@@ -38,7 +38,7 @@ impl Node {
 
     /// The floor, if the node had discarded its data when it started.
     pub fn floor(&self) -> Option<LogId> {
-        self.inner.floor
+        self.inner.election.floor()
     }
 
     /// Whether the node has discarded its data, and has not caught up since.
@@ -74,18 +74,18 @@ impl Inner {
     }
 
     pub(super) fn is_below_floor(&self) -> bool {
-        self.log.bounds().1 < self.floor
+        self.log.bounds().1 < self.election.floor()
     }
 
     /// Returns a refusal if the candidate's log ends before the floor.
     pub(super) fn vote_below_floor(&self, request: &VoteRequest) -> Option<Response> {
-        if request.last >= self.floor {
+        if request.last >= self.election.floor() {
             return None;
         }
         Some(Response::Vote(VoteResponse {
             vote: self.log.vote()?,
             granted: false,
-            last: self.floor,
+            last: self.election.floor(),
         }))
     }
 }

@@ -70,6 +70,7 @@ use crate::message::{Refusal, Request, Response, VoteRequest, VoteResponse};
 use crate::node::leader_loss::Loss;
 use crate::node::{Inner, MAINTENANCE_INTERVAL};
 use crate::raft::config::raft_vote;
+use crate::raft::election_backoff::ElectionBackoff;
 use crate::raft::errors::{raft_vote_request, vote_response};
 use crate::raft::rt::LocalInstant;
 use crate::transport::{Class, Peer};
@@ -97,7 +98,7 @@ struct Favorite {
     until: LocalInstant,
 }
 
-/// A node's state for the elections that this module starts ahead of openraft's timer.
+/// When a node may vote and campaign.
 pub(super) struct Election {
     /// The end of the last lease that this node has promised.
     promised_until: tokio::sync::Mutex<LocalInstant>,
@@ -105,15 +106,42 @@ pub(super) struct Election {
     favorite: Mutex<Option<Favorite>>,
     /// Signalled while the leader is lost.
     pub(super) is_due: Notify,
+    /// Until this instant, a leader may hold a lease that this node granted before it restarted.
+    restart_lease_until: Option<LocalInstant>,
+    /// If the node had discarded its data when it started, the entry that a log must reach to get its vote.
+    floor: Option<LogId>,
+    backoff: Arc<ElectionBackoff>,
 }
 
 impl Election {
-    pub(super) fn new(promised_until: LocalInstant) -> Self {
+    pub(super) fn new(
+        started: LocalInstant,
+        restart_lease_until: Option<LocalInstant>,
+        floor: Option<LogId>,
+        backoff: Arc<ElectionBackoff>,
+    ) -> Self {
         Self {
-            promised_until: tokio::sync::Mutex::new(promised_until),
+            promised_until: tokio::sync::Mutex::new(restart_lease_until.unwrap_or(started)),
+            restart_lease_until,
+            floor,
+            backoff,
             favorite: Mutex::default(),
             is_due: Notify::new(),
         }
+    }
+
+    /// The entry that a log must reach to get this node's vote, if the node had discarded its data when it started.
+    pub(super) fn floor(&self) -> Option<LogId> {
+        self.floor
+    }
+
+    /// The end of a lease that this node may have granted before it restarted, even if that has passed.
+    pub(super) fn restart_lease_until(&self) -> Option<LocalInstant> {
+        self.restart_lease_until
+    }
+
+    pub(super) fn is_backoff_over(&self) -> bool {
+        self.backoff.is_over()
     }
 }
 

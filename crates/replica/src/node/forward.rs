@@ -2,11 +2,13 @@
 //!
 //! The payload is opaque to this crate. A call that was delivered may have been executed even if its response is lost.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -40,15 +42,29 @@ const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const BROADCAST_QUEUE_LEN: usize = 1 << 10;
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Counts a forwarded request as running until it is dropped.
-pub(super) struct RunningRequest<'a>(&'a AtomicUsize);
+/// The state of the calls that a node serves and sends.
+#[derive(Default)]
+pub(super) struct Calls {
+    call_handler: Mutex<Option<CallHandler>>,
+    /// The number of writes and calls of other nodes that this node is serving.
+    forwarded_requests: AtomicUsize,
+    /// The check that may delay forwarded writes.
+    write_gate: Mutex<Option<WriteGate>>,
+    /// Per-peer queues of the calls sent by [`Node::broadcast`].
+    broadcast_queues: Mutex<BTreeMap<NodeId, mpsc::Sender<(Peer, Bytes)>>>,
+    /// A leader that a forwarded call failed to reach, and the monotonic time until which it is sent no calls.
+    forward_backoff: Mutex<Option<(NodeId, Duration)>>,
+}
 
-impl<'a> RunningRequest<'a> {
-    pub(super) fn begin(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Ordering::AcqRel);
-        Self(count)
+impl Calls {
+    pub(super) fn begin_request(&self) -> RunningRequest<'_> {
+        self.forwarded_requests.fetch_add(1, Ordering::AcqRel);
+        RunningRequest(&self.forwarded_requests)
     }
 }
+
+/// Counts a forwarded request as running until it is dropped.
+pub(super) struct RunningRequest<'a>(&'a AtomicUsize);
 
 impl Drop for RunningRequest<'_> {
     fn drop(&mut self) {
@@ -91,7 +107,7 @@ impl Node {
             let heartbeat = inner.options.timing.heartbeat;
             // The others learn of the new leader with its first heartbeat.
             sleep(heartbeat * 2).await;
-            while inner.forwarded_requests.load(Ordering::Acquire) > 0 {
+            while inner.calls.forwarded_requests.load(Ordering::Acquire) > 0 {
                 sleep(FINISH_POLL_INTERVAL).await;
             }
             // Allow time for the last response to be sent.
@@ -145,7 +161,8 @@ impl Node {
                 Err(TransportError::Unreachable(_)) => {
                     // Suspend calls for a while, so that requests run on this node without trying the leader first.
                     let now = self.inner.node_env.env.clock.monotonic();
-                    *self.inner.forward_backoff.lock() = Some((leader.id, now + FORWARD_BACKOFF));
+                    *self.inner.calls.forward_backoff.lock() =
+                        Some((leader.id, now + FORWARD_BACKOFF));
                     Ok(None)
                 }
                 Err(error) => Err(Error::Unknown(format!(
@@ -198,7 +215,7 @@ impl Node {
     pub fn broadcast(&self, call: &Bytes) {
         let inner = &self.inner;
         let membership = inner.status().membership;
-        let mut queues = inner.broadcast_queues.lock();
+        let mut queues = inner.calls.broadcast_queues.lock();
         queues.retain(|id, _| membership.nodes.contains_key(id));
         for (&id, member) in membership.nodes.iter().filter(|(id, _)| **id != inner.id) {
             let peer = Peer {
@@ -216,12 +233,12 @@ impl Node {
 
     /// Installs the handler for calls from other nodes.
     pub fn set_call_handler(&self, handler: CallHandler) {
-        *self.inner.call_handler.lock() = Some(handler);
+        *self.inner.calls.call_handler.lock() = Some(handler);
     }
 
     /// Installs the check for writes that other nodes forward.
     pub fn set_write_gate(&self, gate: WriteGate) {
-        *self.inner.write_gate.lock() = Some(gate);
+        *self.inner.calls.write_gate.lock() = Some(gate);
     }
 }
 
@@ -229,7 +246,7 @@ impl Inner {
     /// Waits until the gate admits forwarded writes. Refuses them after a short time, because waiting requests occupy
     /// the connection's flow-control window. The sender then retries each write in a separate request.
     pub(super) async fn pass_write_gate(&self, writes: &[Write]) -> Result<()> {
-        let gate = self.write_gate.lock().clone();
+        let gate = self.calls.write_gate.lock().clone();
         let Some(admitted) = gate.and_then(|gate| gate(writes)) else {
             return Ok(());
         };
@@ -262,7 +279,7 @@ impl Inner {
             Leader::Other(peer) => {
                 let has_connected = self.member_version(peer.id).is_some();
                 let now = self.node_env.env.clock.monotonic();
-                let backoff = *self.forward_backoff.lock();
+                let backoff = *self.calls.forward_backoff.lock();
                 let is_available = backoff.is_none_or(|(id, until)| id != peer.id || now >= until);
                 (has_connected && is_available).then_some(peer)
             }
@@ -272,11 +289,11 @@ impl Inner {
 
     /// Handles a call from another node.
     pub(super) async fn handle_forwarded_call(&self, call: Bytes) -> Response {
-        let handler = self.call_handler.lock().clone();
+        let handler = self.calls.call_handler.lock().clone();
         let Some(handler) = handler else {
             return Response::Refused(Refusal::NotLeader(None));
         };
-        let _running = RunningRequest::begin(&self.forwarded_requests);
+        let _running = self.calls.begin_request();
         match handler(call).await {
             Some(answer) => Response::Forward(answer),
             None => Response::Refused(Refusal::Unknown(

@@ -8,7 +8,7 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft_rt::WatchReceiver;
@@ -34,13 +34,23 @@ impl Drop for Pause<'_> {
 }
 
 /// The state of a node's handover.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Handover {
+    /// The last term in which this node started a leadership transfer. It has no lease in that term.
+    transfer_term: Arc<AtomicU64>,
     is_running: AtomicBool,
     is_declined: AtomicBool,
 }
 
 impl Handover {
+    pub(super) fn new(transfer_term: Arc<AtomicU64>) -> Self {
+        Self {
+            transfer_term,
+            is_running: AtomicBool::new(false),
+            is_declined: AtomicBool::new(false),
+        }
+    }
+
     /// Whether this node has been told not to lead.
     pub(super) fn is_declined(&self) -> bool {
         self.is_declined.load(Ordering::Acquire)
@@ -70,7 +80,7 @@ impl Node {
 impl Inner {
     /// Whether this node has begun to transfer the lead that it had in `term`.
     pub(super) fn has_resigned(&self, term: u64) -> bool {
-        self.transfer_term.load(Ordering::Acquire) >= term
+        self.handover.transfer_term.load(Ordering::Acquire) >= term
     }
 
     /// Whether the leader knows that this voter's disk is slow or has stopped.

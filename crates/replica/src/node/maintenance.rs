@@ -72,7 +72,7 @@ pub(super) async fn silence_isolated_leader(inner: Arc<Inner>, silenced_term: Ar
         if inner.isolated_term.swap(isolated_term, Ordering::Relaxed) != isolated_term {
             // Wake queued writes and reads so that they see the change.
             inner.writes.wake();
-            inner.reads.notify.notify_one();
+            inner.reads.wake();
         }
         let phase = rounds_without_quorum / SILENT_ROUNDS;
         let silenced = if phase % 2 == 1 { term } else { NO_TERM };

@@ -22,10 +22,11 @@ use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
-use crate::node::{Inner, Leader, Node};
+use crate::node::{Inner, Leader, Node, Queue};
 use crate::planted::{self, Bug};
 use crate::raft::config::{Types, log_id, vote};
 use crate::raft::errors::{read_error, refusal, refused};
+use crate::raft::lease::LeaseDemand;
 use crate::replicator::{ReadLevel, Replicator};
 use crate::transport::{Class, Peer};
 use crate::types::NodeId;
@@ -47,6 +48,33 @@ pub(super) struct PendingRead {
     pub(super) answer: oneshot::Sender<Result<u64>>,
 }
 
+/// The reads that wait for a read index.
+pub(super) struct Reads {
+    queue: Queue<PendingRead>,
+    /// How many more probes must make overdue keys expire, for the sake of stale reads. See [`Node::probe_reads`].
+    fresh_probes_left: AtomicU64,
+    lease_demand: Arc<LeaseDemand>,
+}
+
+impl Reads {
+    pub(super) fn new(lease_demand: Arc<LeaseDemand>) -> Self {
+        Self {
+            queue: Queue::default(),
+            fresh_probes_left: AtomicU64::new(0),
+            lease_demand,
+        }
+    }
+
+    /// Wakes the task that serves the reads, so that it notices a shutdown or a loss of the quorum.
+    pub(super) fn wake(&self) {
+        self.queue.notify.notify_one();
+    }
+
+    pub(super) fn take_all(&self) -> Vec<PendingRead> {
+        self.queue.items.lock().drain(..).collect()
+    }
+}
+
 impl Node {
     /// An index up to which the log has every write that was acknowledged before the call. Makes one attempt, and does
     /// not wait for this node to get those entries.
@@ -64,7 +92,7 @@ impl Node {
     /// # Errors
     /// The same as for a linearizable read.
     pub async fn probe_reads(&self) -> Result<()> {
-        let left = &self.inner.fresh_probes_left;
+        let left = &self.inner.reads.fresh_probes_left;
         let counted = left.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
         let level = match counted {
             Ok(_) => ReadLevel::Linearizable,
@@ -74,7 +102,7 @@ impl Node {
     }
 
     pub(super) fn record_stale_read(&self) {
-        let left = &self.inner.fresh_probes_left;
+        let left = &self.inner.reads.fresh_probes_left;
         // Store only if the value changes, so that concurrent reads do not contend for the cache line.
         if left.load(Ordering::Relaxed) != FRESH_PROBES {
             left.store(FRESH_PROBES, Ordering::Relaxed);
@@ -99,7 +127,7 @@ impl Inner {
     /// Gets a read index from [`serve_read_indexes`].
     async fn queue_read(&self, is_forwarded: bool, is_probe: bool) -> Result<u64> {
         let (answer, answered) = oneshot::channel();
-        self.reads.push(PendingRead {
+        self.reads.queue.push(PendingRead {
             is_forwarded,
             is_probe,
             answer,
@@ -141,7 +169,7 @@ impl Inner {
             return Err(Error::NoQuorum);
         }
         let quorum_acked_at = *quorum_acked_at.ok_or(Error::NoQuorum)?;
-        if level == ReadLevel::Lease && quorum_acked_at <= self.lease_demand.renew() {
+        if level == ReadLevel::Lease && quorum_acked_at <= self.reads.lease_demand.renew() {
             // The last acknowledged requests may have waived the lease. This read falls back to a quorum round, which
             // obtains the lease for later reads.
             return Err(Error::NoQuorum);
@@ -292,12 +320,18 @@ pub(super) async fn serve_read_indexes(inner: Arc<Inner>) {
         slots: Arc::new(Semaphore::new(REQUESTS_IN_FLIGHT as usize)),
         latency_micros: AtomicU64::new(0),
     });
-    while inner.reads.wait_non_empty(&inner.is_closed).await.is_some() {
+    while inner
+        .reads
+        .queue
+        .wait_non_empty(&inner.is_closed)
+        .await
+        .is_some()
+    {
         // Wait for a free request slot before looking up the leader, which may change during the wait.
         let Ok(slot) = Arc::clone(&requester.slots).acquire_owned().await else {
             return;
         };
-        let mut waiting: Vec<PendingRead> = inner.reads.items.lock().drain(..).collect();
+        let mut waiting: Vec<PendingRead> = inner.reads.take_all();
         match inner.leader() {
             Leader::Me => {
                 let result = match inner.quorum_index().await {

@@ -15,7 +15,6 @@ use crate::message::{
     AppendRequest, AppendResponse, Refusal, Request, Response, TransferRequest, TransferResponse,
 };
 use crate::node::Inner;
-use crate::node::forward::RunningRequest;
 use crate::node::writes::Source;
 use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote};
 use crate::raft::errors::refusal;
@@ -65,7 +64,7 @@ impl Inner {
                 is_probe,
             } => self.handle_vouched_read_index(from, term, is_probe).await,
             Request::Propose(writes) => {
-                let _running = RunningRequest::begin(&self.forwarded_requests);
+                let _running = self.calls.begin_request();
                 if let Err(error) = self.pass_write_gate(&writes).await {
                     return Response::Refused(refusal(error));
                 }
@@ -118,7 +117,9 @@ impl Inner {
     /// The end of a lease that this node may have granted before it restarted. `None` once that has passed.
     pub(super) fn restart_lease(&self) -> Option<LocalInstant> {
         let now = self.now();
-        self.restart_lease_until.filter(|until| now < *until)
+        self.election
+            .restart_lease_until()
+            .filter(|until| now < *until)
     }
 
     /// Whether missing heartbeats can be taken as leader failure. Normally they can, unless this node's own thread has

@@ -112,7 +112,7 @@ impl Inner {
         let sick_silence = self.options.timing.election_max * SICK_SILENCE_TIMEOUTS;
         let is_last_resort = self.stall_detector.silence(self.now()) > sick_silence;
         self.restart_lease().is_none()
-            && self.election_backoff.is_over()
+            && self.election.is_backoff_over()
             && (is_last_resort || !self.disk_monitor.health().is_sick)
             && !self.handover.is_declined()
             && !self.is_below_floor()
@@ -132,7 +132,8 @@ impl Inner {
 pub(super) async fn detect_stalls(inner: Arc<Inner>) {
     let timing = inner.options.timing;
     let pause = timing.heartbeat / 4;
-    let mut may_elect = inner.restart_lease_until.is_none() && inner.floor.is_none();
+    let mut may_elect =
+        inner.election.restart_lease_until().is_none() && inner.election.floor().is_none();
     while !inner.is_closed.load(Ordering::Acquire) {
         let due = inner.now() + pause;
         rt::Runtime::sleep_until(due).await;

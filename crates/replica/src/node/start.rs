@@ -1,7 +1,7 @@
 //! Node startup, and the thread that a node runs on.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use firn_io::exec::{Executor, Priority, ThreadPool};
 use openraft::Raft;
@@ -18,16 +18,18 @@ use crate::node::contact::Contact;
 use crate::node::disk_health::{DiskMonitor, monitor_disk_health};
 use crate::node::disk_space::{self, DiskSpace};
 use crate::node::election::{Election, replace_lost_leaders};
+use crate::node::forward::Calls;
 use crate::node::handover::Handover;
 use crate::node::history::{History, compare_with_voters};
 use crate::node::leader_loss::{LeaderWatch, watch_leaders};
 use crate::node::maintenance::{reset_backoffs, run_maintenance, silence_isolated_leader};
 use crate::node::monitoring::{CONSENSUS, DISK_SPACE, MAINTENANCE, PEER_REPAIR, TIME_SYNC};
 use crate::node::options::{NodeEnv, NodeOptions};
-use crate::node::reads::serve_read_indexes;
+use crate::node::reads::{Reads, serve_read_indexes};
 use crate::node::stall_detector::{self, StallDetector};
+use crate::node::time::Timestamps;
 use crate::node::writes::{self, Writes};
-use crate::node::{Counters, Inner, NO_TERM, Node, Queue, peer_repair, time};
+use crate::node::{Counters, Inner, NO_TERM, Node, peer_repair, time};
 use crate::planted::{self, Bug};
 use crate::raft::config::config;
 use crate::raft::election_backoff::ElectionBackoff;
@@ -161,10 +163,7 @@ impl Node {
         machine.enable_disk_full_retry();
         let (_, incoming) = machine.dirs();
         let time = ClusterTime::new(Arc::clone(&node_env.env.clock));
-        let clock_offset = Arc::new(ClockOffset::open(
-            Arc::clone(&node_env.env.fs),
-            &options.root,
-        ));
+        let clock_offset = ClockOffset::open(Arc::clone(&node_env.env.fs), &options.root);
         let history = History::new(log.bounds().1.is_none());
         let snapshot_receiver =
             SnapshotReceiver::new(node_env.env.clone(), incoming, log.segment_bytes());
@@ -180,33 +179,18 @@ impl Node {
                 process,
                 options,
                 writes: Writes::default(),
-                reads: Queue::default(),
-                transfer_term,
+                reads: Reads::new(lease_demand),
+                timestamps: Timestamps::new(clock_offset),
+                calls: Calls::default(),
                 time,
-                clock_offset,
-                call_handler: Mutex::default(),
-                forwarded_requests: AtomicUsize::new(0),
-                write_gate: Mutex::default(),
-                broadcast_queues: Mutex::default(),
-                forward_backoff: Mutex::default(),
-                time_term: AtomicU64::new(u64::MAX),
-                has_ttls: AtomicBool::new(false),
-                fresh_probes_left: AtomicU64::new(0),
-                first_entry_time_ms: AtomicU64::new(0),
-                expiry_holds: Arc::default(),
-                time_entry_backoff_until: Mutex::default(),
-                restart_lease_until: lease_until,
-                floor,
                 is_closed: AtomicBool::new(false),
                 isolated_term: AtomicU64::new(NO_TERM),
                 stall_detector: StallDetector::default(),
                 leader_watch: LeaderWatch::default(),
-                election: Election::new(lease_until.unwrap_or(started)),
-                lease_demand,
-                election_backoff,
+                election: Election::new(started, lease_until, floor, election_backoff),
                 disk_space: DiskSpace::default(),
                 disk_monitor: DiskMonitor::default(),
-                handover: Handover::default(),
+                handover: Handover::new(transfer_term),
                 contact: Contact::default(),
                 history,
                 comparison: Comparison::default(),

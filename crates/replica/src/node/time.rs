@@ -3,24 +3,26 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use firn_engine::ExpiryHold;
+use firn_engine::{ExpiryHold, ExpiryHolds};
 use firn_io::exec::Priority;
 use firn_io::lead::Lead;
 use futures_util::StreamExt;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use openraft_rt::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use crate::clock_offset::ClockOffset;
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
 use crate::node::monitoring::{CLOCK_OFFSET, TIME_SYNC};
 use crate::node::writes::Source;
-use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, Node, TIME_STEP};
+use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, NO_TERM, Node, TIME_STEP};
 use crate::task_report::TaskEvent;
 use crate::time::ClockSample;
 use crate::transport::{Class, Peer};
@@ -39,6 +41,43 @@ const MAX_IDLE_LAG: Duration = Duration::from_secs(30);
 const MAX_UNMERGED_PERIOD: Duration = Duration::from_secs(2);
 /// After a time entry fails to commit, reads do not wait for another one for this long.
 const TIME_ENTRY_BACKOFF: Duration = Duration::from_secs(10);
+
+/// What a node needs to stamp log entries with cluster time.
+pub(super) struct Timestamps {
+    clock_offset: Arc<ClockOffset>,
+    /// The last term in which this node, as leader, established cluster time.
+    time_term: AtomicU64,
+    /// Whether this node has proposed a value with a TTL. Cluster time must not jump after that.
+    has_ttls: AtomicBool,
+    /// The earliest time that an entry of this leader can have, in Unix milliseconds.
+    first_entry_time_ms: AtomicU64,
+    expiry_holds: Arc<ExpiryHolds>,
+    /// Monotonic time until which reads do not wait for a time entry, because the last one could not be written.
+    time_entry_backoff_until: Mutex<Duration>,
+}
+
+impl Timestamps {
+    pub(super) fn new(clock_offset: ClockOffset) -> Self {
+        Self {
+            clock_offset: Arc::new(clock_offset),
+            time_term: AtomicU64::new(NO_TERM),
+            has_ttls: AtomicBool::new(false),
+            first_entry_time_ms: AtomicU64::new(0),
+            expiry_holds: Arc::default(),
+            time_entry_backoff_until: Mutex::default(),
+        }
+    }
+
+    /// The last term in which this node, as leader, established cluster time.
+    pub(super) fn term(&self) -> u64 {
+        self.time_term.load(Ordering::Relaxed)
+    }
+
+    /// Call this before a TTL is converted to an expiry time.
+    pub(super) fn record_ttl(&self) {
+        self.has_ttls.store(true, Ordering::Relaxed);
+    }
+}
 
 impl Node {
     /// Like [`Node::time_ms`], in microseconds.
@@ -60,7 +99,10 @@ impl Node {
     /// Suspends expiry for at most `limit`: this leader stamps its entries with the time of this call, so no further
     /// value expires. New TTLs still count from cluster time.
     pub fn hold_expiry(&self, limit: Duration) -> ExpiryHold {
-        self.inner.expiry_holds.hold(|| self.inner.time_ms(), limit)
+        self.inner
+            .timestamps
+            .expiry_holds
+            .hold(|| self.inner.time_ms(), limit)
     }
 }
 
@@ -68,7 +110,7 @@ impl Inner {
     /// The timestamp for a new log entry at the cluster time `now_ms`. It is earlier than `now_ms` while expiry is held
     /// back, but never before the last applied entry's.
     pub(super) fn entry_time_ms(&self, now_ms: u64) -> u64 {
-        let horizon_ms = self.expiry_holds.horizon_ms(now_ms);
+        let horizon_ms = self.timestamps.expiry_holds.horizon_ms(now_ms);
         horizon_ms.max(self.machine.time_ms())
     }
 
@@ -133,7 +175,7 @@ impl Inner {
         let (wall_ms, time_ms) = (self.time.wall_ms(), self.time.now_ms());
         match time_ms {
             Some(_) => (wall_ms, time_ms),
-            None => (self.clock_offset.estimate_time(wall_ms), None),
+            None => (self.timestamps.clock_offset.estimate_time(wall_ms), None),
         }
     }
 
@@ -143,11 +185,14 @@ impl Inner {
         let (wall_ms, Some(time_ms)) = self.local_clocks() else {
             return;
         };
-        if !self.clock_offset.has_changed(wall_ms, time_ms) {
+        if !self.timestamps.clock_offset.has_changed(wall_ms, time_ms) {
             return self.tasks.report(CLOCK_OFFSET, TaskEvent::Succeeded);
         }
         let (sender, receiver) = oneshot::channel();
-        let (clock_offset, tasks) = (Arc::clone(&self.clock_offset), self.tasks.clone());
+        let (clock_offset, tasks) = (
+            Arc::clone(&self.timestamps.clock_offset),
+            self.tasks.clone(),
+        );
         let job = move || {
             tasks.record(CLOCK_OFFSET, &clock_offset.save(wall_ms, time_ms));
             let _ = sender.send(());
@@ -204,7 +249,7 @@ impl Inner {
     /// false if this node is no longer the leader.
     pub(super) async fn establish_time(&self) -> bool {
         let (term, _) = self.term_and_leader();
-        if self.time_term.load(Ordering::Relaxed) == term {
+        if self.timestamps.time_term.load(Ordering::Relaxed) == term {
             return self.is_leader();
         }
         // If Raft has stopped, return true so that the following proposal reports the error.
@@ -248,8 +293,10 @@ impl Inner {
             }
         }
         let first_ms = self.entry_time_ms(self.time_ms());
-        self.first_entry_time_ms.store(first_ms, Ordering::Relaxed);
-        self.time_term.store(term, Ordering::Relaxed);
+        self.timestamps
+            .first_entry_time_ms
+            .store(first_ms, Ordering::Relaxed);
+        self.timestamps.time_term.store(term, Ordering::Relaxed);
         self.is_leader()
     }
 
@@ -307,7 +354,8 @@ impl Inner {
     /// first if necessary.
     pub(super) async fn fresh_read_index(&self, index: u64, is_probe: bool) -> Result<u64> {
         let now = || self.node_env.env.clock.monotonic();
-        if self.is_time_fresh(is_probe) || now() < *self.time_entry_backoff_until.lock() {
+        if self.is_time_fresh(is_probe) || now() < *self.timestamps.time_entry_backoff_until.lock()
+        {
             return Ok(index);
         }
         let time_limit = self.options.timing.election_max;
@@ -326,7 +374,7 @@ impl Inner {
                 }
                 // A leader that cannot write still serves reads. Spare later reads the same wait.
                 _ => {
-                    *self.time_entry_backoff_until.lock() = now() + TIME_ENTRY_BACKOFF;
+                    *self.timestamps.time_entry_backoff_until.lock() = now() + TIME_ENTRY_BACKOFF;
                     return Ok(index);
                 }
             }
@@ -336,11 +384,11 @@ impl Inner {
     /// Whether an entry with this leader's time has been applied.
     fn has_written_time(&self) -> bool {
         self.is_time_established()
-            && self.machine.time_ms() >= self.first_entry_time_ms.load(Ordering::Relaxed)
+            && self.machine.time_ms() >= self.timestamps.first_entry_time_ms.load(Ordering::Relaxed)
     }
 
     fn is_time_established(&self) -> bool {
-        self.time_term.load(Ordering::Relaxed) == self.term_and_leader().0
+        self.timestamps.time_term.load(Ordering::Relaxed) == self.term_and_leader().0
     }
 }
 
@@ -389,7 +437,7 @@ async fn lead_time(inner: &Inner) {
             // Entries of earlier terms, which may hold expiring values, may not be applied yet.
             let may_expire = !inner.is_time_established()
                 || inner.machine.may_expire()
-                || inner.has_ttls.load(Ordering::Relaxed);
+                || inner.timestamps.has_ttls.load(Ordering::Relaxed);
             inner.time.slew_toward(&samples, may_expire);
             inner.save_clock_offset().await;
         }

@@ -21,7 +21,6 @@
 //! This module stores nothing. After a crash, an entry is in the log with its observations or not at all.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use firn_engine::batch::Requirement;
 use firn_engine::{Db, ReadSet, WriteBatch, formats};
@@ -295,7 +294,7 @@ impl Inner {
     /// others. Cluster time must have been established. Returns `None` if no group is left for the entry.
     pub(super) fn validate(self: &Arc<Self>, groups: Vec<PendingWrite>) -> Option<Draft> {
         let mut proposals = self.writes.validation.proposals.lock();
-        let term = self.time_term.load(Ordering::Relaxed);
+        let term = self.timestamps.term();
         let now_ms = self.time_ms();
         let mut draft = Draft {
             term,

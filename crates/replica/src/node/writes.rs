@@ -389,8 +389,7 @@ impl Inner {
         writes: Vec<Validated>,
     ) -> Option<CommandBuilder> {
         if writes.iter().any(|it| !it.write.ttls().is_empty()) {
-            // Set this before the TTLs are converted to expiry times.
-            self.has_ttls.store(true, Ordering::Relaxed);
+            self.timestamps.record_ttl();
         }
         let bytes: usize = writes.iter().map(|it| it.write.as_bytes().len()).sum();
         let build = move || {
