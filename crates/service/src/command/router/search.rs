@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_engine::formats;
 use firn_redis::Redis;
 use firn_redis::search::{Answer, Outcome, Phase, Source, Task, Unfinished};
 use firn_replica::tasks::try_join_all;
@@ -140,13 +139,6 @@ impl CommandRouter {
                     task: task.clone(),
                 };
                 asked.push(async move {
-                    if self.store.engine().format_level() < formats::GENERATIONS {
-                        return self
-                            .scanner
-                            .call_pinned_owner(owner, &search)
-                            .await
-                            .map(Answer::from);
-                    }
                     self.scanner
                         .call_pinned_owner(owner, &PhaseCall { search, phase })
                         .await
