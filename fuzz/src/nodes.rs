@@ -2,12 +2,12 @@
 
 use std::sync::{Arc, LazyLock};
 
+use firn_common::wire::{Reader, Wire};
 use firn_engine::SeqNo;
 use firn_kv::chunk::EntryChunk;
 use firn_redis::pubsub::message::Message;
 use firn_redis::request::Delivery;
 use firn_redis::{CommandList, CommandRequest, CommandResponse, Watched, wire};
-use firn_replica::wire::{Reader, Wire};
 use firn_service::Core;
 use firn_shard::watch::token::{PartialToken, Token};
 use firn_store::access::{Caller, Grant};

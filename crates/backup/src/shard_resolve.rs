@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use firn_common::{Span, SpanMap};
 use firn_engine::types::NamespaceId;
 use firn_engine::{DEFAULT_NAMESPACE, Db, Namespace, ScanOptions, WriteBatch};
 use firn_replica::index_marks::Coverage;
@@ -20,8 +21,7 @@ use firn_replica::shard::operations::{append, delete_span};
 use firn_replica::shard::rows::{self, SelfRow, StepRow};
 use firn_replica::shard::types::{CATALOG_SHARD, CatalogVersion};
 use firn_replica::shard::{
-    Causes, Identity, Intent, NamespaceKind, Piece, PieceState, ShardId, ShardState, Span, SpanMap,
-    StoreId,
+    Causes, Identity, Intent, NamespaceKind, Piece, PieceState, ShardId, ShardState, StoreId,
 };
 
 use crate::error::{Error, Result};

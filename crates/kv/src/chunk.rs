@@ -6,12 +6,12 @@
 //! ```
 //!
 //! The type is 0 for a string, the stored number of a collection's type, or 255 for a typed value whose type was not
-//! looked up. The other fields have the [encoding](firn_replica::wire) of their types.
+//! looked up. The other fields have the [encoding](firn_common::wire) of their types.
 
 use firn_api::code::Code;
+use firn_common::wire::Reader;
+use firn_common::wire_struct;
 use firn_io::codec::{put_bytes, put_varint_u64};
-use firn_replica::wire::Reader;
-use firn_replica::wire_struct;
 use firn_store::cost;
 use firn_store::error::{Error, Result};
 use firn_store::line::Class;

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use firn_api::code::Code;
-use firn_replica::shard::{Span, rows};
-use firn_replica::{wire_enum, wire_struct};
+use firn_common::{Span, wire_enum, wire_struct};
+use firn_replica::shard::rows;
 use firn_store::backend::cold::try_read;
 use firn_store::error::Error;
 

@@ -4,8 +4,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use firn_replica::shard::Span;
-use firn_replica::transport::BoxFuture;
+use firn_common::{BoxFuture, Span};
 
 /// A permit from the indexes' backpressure for one write. Drop it when the write has ended.
 pub type IndexCredit<'a> = Box<dyn Send + Sync + 'a>;

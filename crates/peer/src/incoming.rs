@@ -41,9 +41,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_replica::message::{Refusal as MessageRefusal, Request, Response};
 use firn_replica::shard::types::{Identity, ShardId};
-use firn_replica::transport::{BoxFuture, Class};
+use firn_replica::transport::Class;
 use firn_replica::{Node, NodeId};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;

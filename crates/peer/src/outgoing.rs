@@ -31,10 +31,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_io::rng::Entropy;
 use firn_replica::NodeId;
 use firn_replica::shard::types::{Identity, ShardId};
-use firn_replica::transport::{BoxFuture, Class, Peer, TransportError};
+use firn_replica::transport::{Class, Peer, TransportError};
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;

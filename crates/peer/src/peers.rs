@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_io::Env;
 use firn_replica::NodeId;
 use firn_replica::message::Request;
 use firn_replica::shard::types::{Identity, ShardId, StoreId};
-use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use firn_replica::transport::{Class, Peer, Transport, TransportError};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;

@@ -13,9 +13,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_replica::NodeId;
 use firn_replica::shard::types::{Identity, ShardId, StoreId};
-use firn_replica::transport::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::handshake::{ClusterId, Hello, Reason, Refusal, Welcome};

@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_replica::NodeId;
 use firn_replica::message::{Refusal, Request, Response};
-use firn_replica::transport::{BoxFuture, Class};
+use firn_replica::transport::Class;
 use parking_lot::Mutex;
 
 use crate::incoming::Handler;

@@ -36,6 +36,7 @@
 //! **Stored on disk and sent between nodes: never change or reuse a kind.**
 
 use bytes::{Buf as _, Bytes};
+use firn_common::wire::Wire;
 use firn_engine::batch::{BatchReader, Condition, Requirement, Ttl};
 use firn_engine::key::{Kind, NamespaceId};
 use firn_engine::options::{MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES};
@@ -50,7 +51,6 @@ use crate::receipts::Label;
 use crate::request_id::RequestId;
 use crate::shard::apply::StepWrite;
 use crate::shard::{Causes, Step};
-use crate::wire::Wire;
 
 /// Maximum size, in bytes, of a write that stores values and is still accepted on a full disk (see
 /// `Write::fits_full_disk`).

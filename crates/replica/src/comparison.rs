@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use firn_common::{wire_enum, wire_struct};
+
 use crate::digest::{Cursor, Digest};
 use crate::types::{LogId, NodeId};
-use crate::wire_enum;
-use crate::wire_struct;
 
 /// Asks a node for a digest of its contents as of a marker entry.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,10 +5,9 @@
 
 use std::ops::Bound;
 
+use firn_common::wire_struct;
 use firn_engine::{PinnedView, Result, Scan, ScanOptions};
 use xxhash_rust::xxh3::Xxh3;
-
-use crate::wire_struct;
 
 /// Each entry and namespace counts this many extra bytes toward the budget, because small entries cost CPU time even
 /// though they need little I/O.

@@ -4,8 +4,9 @@
 //! positions that another node has already committed, and may even reuse a term. Log IDs then no longer identify
 //! entries, so the nodes also compare hashes of a few entries.
 
+use firn_common::wire_struct;
+
 use crate::types::LogId;
-use crate::wire_struct;
 
 /// A summary of a node's log, which another node compares with its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -31,13 +31,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use firn_common::wire::Wire;
+use firn_common::wire_struct;
 use firn_engine::batch::{BatchReader, Operation, Requirement};
 use firn_engine::key::{Kind, NamespaceId, prefix_end};
 use firn_engine::{Db, Error, Result, SeqNo, WriteBatch};
 use firn_io::codec::{Reader, put_bytes};
-
-use crate::wire::Wire;
-use crate::wire_struct;
 
 /// The system namespace that has the definitions of all indexes.
 pub const DEFINITIONS: &str = "\u{1}indexes";

@@ -51,19 +51,17 @@
 //! runs on one thread with seeded random numbers. This lets `firn-sim` simulate whole clusters, including power
 //! failures and partitions, reproducibly from a seed.
 //!
-//! Module order, bottom first (a module uses only modules before it in this list): `planted`, `tasks`, `sim_control`,
-//! `cancellation`, `task_report`, `batching`, `time`, `clock_offset`, `codec`, `wire`, `types`, `log_retention`,
-//! `outcome`, `request_id`, `receipts`, `observation`, `condition_keys`, `index_marks`, `shard`, `full_disk`,
-//! `command`, `history`, `digest`, `comparison`, `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`,
-//! `version_gap`, `machine`, `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`,
-//! `raft::errors`, `raft::election_backoff`, `raft::log`, `raft::machine`, `raft::learners`, `raft::lease`,
-//! `raft::net`, `replicator`, `node`.
+//! Module order, bottom first (a module uses only modules before it in this list): `planted`, `sim_control`,
+//! `batching`, `time`, `clock_offset`, `codec`, `types`, `log_retention`, `outcome`, `request_id`, `receipts`,
+//! `observation`, `condition_keys`, `index_marks`, `shard`, `full_disk`, `command`, `history`, `digest`, `comparison`,
+//! `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`, `version_gap`, `machine`, `adopt`,
+//! `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::election_backoff`,
+//! `raft::log`, `raft::machine`, `raft::learners`, `raft::lease`, `raft::net`, `replicator`, `node`.
 
 #![deny(missing_docs)]
 
 pub mod adopt;
 mod batching;
-pub mod cancellation;
 mod change_index;
 pub mod check;
 mod clock_offset;
@@ -91,14 +89,11 @@ pub mod replicator;
 pub mod request_id;
 pub mod shard;
 pub mod sim_control;
-pub mod task_report;
-pub mod tasks;
 mod time;
 pub mod transfer;
 pub mod transport;
 pub mod types;
 pub mod version_gap;
-pub mod wire;
 
 pub use crate::clock_offset::FILE as LAG_FILE;
 pub use crate::command::Write;

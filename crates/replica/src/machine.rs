@@ -38,6 +38,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use firn_common::tasks;
+use firn_common::wire::Wire as _;
 use firn_engine::batch::Requirement;
 use firn_engine::feed::Committed;
 use firn_engine::version::edit::Applied;
@@ -69,9 +71,7 @@ use crate::planted::{self, Bug};
 use crate::receipts::{Label, Receipts};
 use crate::shard::apply::ShardApplier;
 use crate::shard::{Fence, ShardState, ShardView};
-use crate::tasks;
 use crate::types::{Entry, LogId, Membership, NodeId, Payload, Vote};
-use crate::wire::Wire as _;
 
 const METADATA_VERSION: u8 = 1;
 const METADATA_WITH_RECEIPTS: u8 = 2;

@@ -534,13 +534,13 @@ fn begin(kind: u8) -> Vec<u8> {
 }
 
 /// A message whose body has the standard encoding.
-fn with_body(kind: u8, body: &impl crate::wire::Wire) -> Vec<u8> {
+fn with_body(kind: u8, body: &impl firn_common::wire::Wire) -> Vec<u8> {
     let mut out = begin(kind);
     body.put(&mut out);
     out
 }
 
-fn get_body<T: crate::wire::Wire>(r: &mut Reader<'_>) -> Option<T> {
+fn get_body<T: firn_common::wire::Wire>(r: &mut Reader<'_>) -> Option<T> {
     T::get(r)
 }
 
@@ -894,7 +894,7 @@ impl Response {
                 id.put(&mut out);
                 put_varint_u64(&mut out, outcomes.len() as u64);
                 for outcome in outcomes {
-                    crate::wire::Wire::put(outcome, &mut out);
+                    firn_common::wire::Wire::put(outcome, &mut out);
                 }
                 out
             }
@@ -1025,7 +1025,7 @@ impl Response {
                     let id = LogId::get(r)?;
                     let mut outcomes = Vec::new();
                     for _ in 0..r.varint_u64()? {
-                        outcomes.push(crate::wire::Wire::get(r)?);
+                        outcomes.push(firn_common::wire::Wire::get(r)?);
                     }
                     Self::Propose(id, outcomes)
                 }

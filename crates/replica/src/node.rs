@@ -52,6 +52,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::task_report::TaskReporter;
+use firn_common::{BoxFuture, cancellation, tasks};
 use firn_engine::Db;
 use firn_io::exec::Priority;
 use openraft::errors::{InitializeError, RaftError};
@@ -63,7 +65,6 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::cancellation;
 use crate::command::Write;
 use crate::error::{Error, Result};
 use crate::log_store::LogStore;
@@ -88,11 +89,9 @@ use crate::raft::rt::LocalInstant;
 use crate::replicator::{MemberChange, ReadLevel, ReadPoint, Replicator, Role, Status, Written};
 use crate::shard::{Fence, ShardView};
 use crate::sim_control::{self, SimProcess};
-use crate::task_report::TaskReporter;
-use crate::tasks;
 use crate::time::ClusterTime;
 use crate::transfer::SnapshotReceiver;
-use crate::transport::{BoxFuture, Peer};
+use crate::transport::Peer;
 use crate::types::{LogId, Member, NodeId, Vote};
 
 mod address_update;

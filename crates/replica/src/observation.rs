@@ -4,12 +4,11 @@
 //! without reading its key. The leader records only what every node would find when it applies the write, so the
 //! outcome is the same either way (see `node::validation`).
 
+use firn_common::wire::Wire;
 use firn_engine::batch::{BatchReader, Condition, Requirement};
 use firn_engine::state_machine::apply::{Change, EntryWriter, Outcome};
 use firn_engine::{Error, Result, SeqNo};
 use firn_io::codec::{Reader, put_varint_u64};
-
-use crate::wire::Wire;
 
 /// What the leader knows about the key of one condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,8 @@
 //! The result of applying one write of a log entry.
 
+use firn_common::wire::{Reader, Wire};
 use firn_engine::SeqNo;
 use firn_engine::key::NamespaceId;
-
-use crate::wire::{Reader, Wire};
 
 /// The result of a write. It extends [`firn_engine::Outcome`] with the results that only shards have.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -54,15 +54,16 @@
 //! receipt    number | outcome | is settled | sweeps left
 //! ```
 //!
-//! The fields have the [encoding](crate::wire) of their types.
+//! The fields have the [encoding](firn_common::wire) of their types.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
+use firn_common::wire_struct;
+
 use crate::outcome::Outcome;
 use crate::request_id::RequestId;
-use crate::wire_struct;
 
 /// A sender may rely on [`Outcome::Withdrawn`] only for this long after it sent the attempt. Later, the attempt's
 /// receipt may have been deleted.
@@ -194,7 +195,7 @@ impl Receipts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::Wire;
+    use firn_common::wire::Wire;
 
     fn id(slot: u32, number: u64) -> RequestId {
         RequestId {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use firn_common::BoxFuture;
 use firn_engine::Db;
 
 use crate::command::Write;
 use crate::error::Result;
 use crate::outcome::Outcome;
-use crate::transport::BoxFuture;
 use crate::types::{LogId, Member, Membership, NodeId};
 
 /// The consistency level of a read.

@@ -10,11 +10,11 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
+use firn_common::wire::Wire;
 use firn_io::codec::{Reader, put_u32, put_u64};
 use parking_lot::Mutex;
 
 use crate::planted::{self, Bug};
-use crate::wire::Wire;
 
 /// The system namespace of cached replies.
 pub const REPLY_NAMESPACE: &str = "\u{1}answers";

@@ -20,13 +20,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use firn_common::tasks;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
-
-use crate::tasks;
 
 thread_local! {
     static CURRENT: RefCell<Option<Arc<SimProcess>>> = const { RefCell::new(None) };

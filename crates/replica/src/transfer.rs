@@ -39,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::{BoxFuture, tasks};
 use firn_engine::filenames::{self, FileKind};
 use firn_io::Env;
 use firn_io::checksum::crc32c;
@@ -55,8 +56,7 @@ use crate::message::{
     MAX_CHUNK_BYTES, MAX_FILE_NAME_BYTES, MAX_SNAPSHOT_FILES, Refusal, Request, Response,
     SnapshotChunk, SnapshotFile, SnapshotMeta,
 };
-use crate::tasks;
-use crate::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use crate::transport::{Class, Peer, Transport, TransportError};
 use crate::types::{LogId, Vote};
 
 /// How long received files are kept after the last message of a transfer.

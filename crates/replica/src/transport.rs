@@ -23,16 +23,12 @@
 //! through [`Transport::raise_min_version`].
 
 use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 
 use crate::types::NodeId;
-
-/// A boxed future, for methods of trait objects.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A request class. Requests of different classes do not block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -50,7 +50,7 @@ pub struct LogId {
     pub index: u64,
 }
 
-crate::wire_struct!(LogId { term, index });
+firn_common::wire_struct!(LogId { term, index });
 
 impl fmt::Display for LogId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_engine::WriteBatch;
 use firn_engine::key::NamespaceId;
 use firn_io::Env;
-use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use firn_replica::transport::{Class, Peer, Transport, TransportError};
 use firn_replica::{Error, Member, Node, NodeEnv, NodeOptions, ReadLevel, Replicator, Write};
 
 #[derive(Debug)]

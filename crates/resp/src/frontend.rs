@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use firn_common::BoxFuture;
 use firn_io::rng::Entropy;
-use firn_replica::transport::BoxFuture;
 use firn_service::Core;
 
 use crate::client::drain_all;

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use firn_api::http::ClusterReply;
 use firn_api::migration::Migration;
-use firn_replica::transport::{BoxFuture, Transport};
+use firn_common::BoxFuture;
+use firn_replica::transport::Transport;
 use firn_replica::{Node, NodeId};
 use firn_service::Caller;
 use firn_service::error::Result;

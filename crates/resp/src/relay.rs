@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_replica::tasks;
+use firn_common::tasks;
 use firn_replica::transport::Transport;
 use firn_replica::{NodeId, Replicator};
 use firn_service::Core;

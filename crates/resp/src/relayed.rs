@@ -2,8 +2,8 @@
 
 use std::sync::Weak;
 
+use firn_common::BoxFuture;
 use firn_replica::Replicator as _;
-use firn_replica::transport::BoxFuture;
 use firn_service::message::{Message, Subscribers};
 use firn_service::redis::event::{Event, RedisEvent};
 

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
+use firn_common::{BoxFuture, tasks};
 use firn_service::message::{FAILOVER_CHANNEL, Message};
 use firn_service::redis::reply::ReplyBuffer;
 

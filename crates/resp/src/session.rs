@@ -29,7 +29,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_replica::cancellation::Cancellation;
+use firn_common::cancellation::Cancellation;
 use firn_service::access::rate_limit;
 use firn_service::budget::{self, Charge};
 use firn_service::error::Error;

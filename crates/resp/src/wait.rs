@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use firn_service::Caller;
 use firn_service::error::Error;
 use firn_service::redis::Watched;

@@ -1,4 +1,4 @@
-//! [Cancels](firn_replica::cancellation) the requests of clients that have disconnected.
+//! [Cancels](firn_common::cancellation) the requests of clients that have disconnected.
 //!
 //! A connection does not read while its request is running, so it would not notice a disconnect. Therefore all sockets
 //! are polled while the node is [interrupted](Node::is_interrupted). After a freeze, even a request that the node has
@@ -12,9 +12,9 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::cancellation::Cancellation;
 use firn_io::hangup::have_peers_closed;
 use firn_replica::Node;
-use firn_replica::cancellation::Cancellation;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 

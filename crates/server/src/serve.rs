@@ -156,7 +156,7 @@ impl Server {
         // Every connection holds a sender, so `recv` returns when the last connection ends.
         let (alive, mut all_closed) = mpsc::channel::<()>(1);
         for resp in [self.resp, self.sentinel].into_iter().flatten() {
-            firn_replica::tasks::spawn(resp.serve(stopping.clone(), alive.clone()));
+            firn_common::tasks::spawn(resp.serve(stopping.clone(), alive.clone()));
         }
         tasks::spawn_all(&self.frontend, &self.config.data_dir, &stopping);
         if let Some(backups) = &self.backups {
@@ -254,7 +254,7 @@ impl Server {
         }
         let task_core = core.clone();
         let removal =
-            firn_replica::tasks::spawn_blocking(move || task_core.remove_temp_checkpoints());
+            firn_common::tasks::spawn_blocking(move || task_core.remove_temp_checkpoints());
         if let Ok(Err(error)) = removal.await {
             tracing::warn!(%error, "cannot remove temporary checkpoints; the next start will retry");
         }
@@ -264,7 +264,7 @@ impl Server {
             guard::watch::record_positions(&cluster, &core);
             cluster.close(remaining).await.map_err(ServeError::from)
         } else {
-            let closing = firn_replica::tasks::spawn_blocking(move || {
+            let closing = firn_common::tasks::spawn_blocking(move || {
                 let synced = core.store().engine().sync();
                 if let Err(error) = crate::store_time::save(&core, &config.data_dir) {
                     tracing::warn!(%error, "cannot save the server's time");

@@ -21,10 +21,9 @@ use std::time::Duration;
 
 use firn_api::duration;
 use firn_api::status::{TaskState, TaskStatus};
+use firn_common::task_report::{TaskEvent, TaskReporter};
+use firn_common::{BoxFuture, tasks};
 use firn_io::clock::Clock;
-use firn_replica::task_report::{TaskEvent, TaskReporter};
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
 use parking_lot::Mutex;
 use tracing::Level;
 

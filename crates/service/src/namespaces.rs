@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use firn_common::BoxFuture;
 use firn_redis::state::CreateNamespace;
-use firn_replica::transport::BoxFuture;
 use firn_shard::Shards;
 use firn_shard::catalog::Catalog;
 use firn_store::Store;

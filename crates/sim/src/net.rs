@@ -15,11 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_io::checksum::xxh3_64_seeded;
 use firn_io::rng::Rng;
 use firn_replica::command::Command;
 use firn_replica::message::Request;
-use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use firn_replica::transport::{Class, Peer, Transport, TransportError};
 use firn_replica::types::{Entry, Payload};
 use firn_replica::{LogId, Node, NodeId, formats};
 use parking_lot::Mutex;

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use firn_replica::wire_struct;
+use firn_common::wire_struct;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::limits::Limits;
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -11,7 +11,7 @@
 //! An entry expires some time after its slot's last use. A write that is not a command has no reply, and [its
 //! receipt](firn_replica::receipts) serves the same purpose.
 
-use firn_replica::tasks;
+use firn_common::tasks;
 use tokio::runtime::Handle;
 
 pub use firn_replica::request_id::{OnCancel, REPLY_NAMESPACE, RequestId, RequestStatus, Slots};

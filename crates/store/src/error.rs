@@ -1,8 +1,8 @@
 //! The service's error type: a protocol-independent code, and details that the front ends report.
 
 use firn_api::code::Code;
+use firn_common::wire::{Reader, Wire};
 use firn_engine::Error as EngineError;
-use firn_replica::wire::{Reader, Wire};
 
 /// The `retry_after_ms` of a condition that passes quickly, such as a busy key.
 pub const RETRY_SOON_MS: u64 = 100;
@@ -182,7 +182,7 @@ fn position(index: usize) -> u32 {
     u32::try_from(index).unwrap_or(u32::MAX)
 }
 
-/// The refusal of a request that was [cancelled](firn_replica::cancellation) before it started.
+/// The refusal of a request that was [cancelled](firn_common::cancellation) before it started.
 pub fn client_left() -> Error {
     let detail = "the client closed its connection while the request waited for a leader; nothing was written. Send it \
                   again, and keep the connection open until the reply";

@@ -16,7 +16,7 @@ pub struct Expiry {
     /// The TTL in milliseconds, if the client gave a TTL instead of an absolute time.
     pub ttl_ms: Option<u64>,
 }
-firn_replica::wire_struct!(Expiry { at_ms, ttl_ms });
+firn_common::wire_struct!(Expiry { at_ms, ttl_ms });
 
 impl Expiry {
     /// Expiry at an absolute time, in Unix milliseconds.

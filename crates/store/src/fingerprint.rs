@@ -5,8 +5,8 @@
 //! key that was added and removed meanwhile does not count as a change.
 
 use firn_api::text::{base64url_decode, base64url_encode};
-use firn_replica::wire::Wire;
-use firn_replica::wire_struct;
+use firn_common::wire::Wire;
+use firn_common::wire_struct;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::error::{Error, Result};

@@ -23,9 +23,9 @@
 
 use firn_api::code::Code;
 use firn_api::limits::{IDEMPOTENCY_WINDOW_MS, MAX_IDEMPOTENCY_KEY_BYTES};
+use firn_common::wire::{Reader, Wire};
+use firn_common::{wire_enum, wire_struct};
 use firn_replica::shard::results;
-use firn_replica::wire::{Reader, Wire};
-use firn_replica::{wire_enum, wire_struct};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::access::Caller;

@@ -8,11 +8,11 @@
 use std::cmp::Ordering;
 use std::ops::Bound;
 
+use firn_common::Span;
 use firn_engine::Scan;
 use firn_engine::key::prefix_end;
 use firn_engine::options::MAX_KEY_BYTES;
 use firn_io::lead::Lead;
-use firn_replica::shard::Span;
 
 use crate::cost;
 use crate::error::Result;

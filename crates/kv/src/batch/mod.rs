@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::wire::{Reader, Wire};
+use firn_common::{wire_enum, wire_struct};
 use firn_engine::{Condition as EngineCondition, DEFAULT_NAMESPACE, SeqNo};
 use firn_io::codec::{put_bytes, put_varint_u64, varint_len};
-use firn_replica::wire::{Reader, Wire};
-use firn_replica::{wire_enum, wire_struct};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
 use firn_store::fingerprint::{EntryHash, Fingerprint};

@@ -1,8 +1,8 @@
 //! The size of a [part](firn_rdb::part) of a collection, and where it begins.
 
+use firn_common::{wire_enum, wire_struct};
 use firn_rdb::StreamId;
 use firn_rdb::part::Part;
-use firn_replica::{wire_enum, wire_struct};
 use firn_store::budget::Account;
 use firn_store::range::EntryRef;
 

@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::Span;
 use firn_engine::types::NamespaceId;
 use firn_engine::{Condition, Db, Namespace, SeqNo, Snapshot};
-use firn_replica::shard::{ShardState, Span};
+use firn_replica::shard::ShardState;
 use firn_store::Store;
 use firn_store::access::Scope;
 use firn_store::backend::ScopedNamespace;

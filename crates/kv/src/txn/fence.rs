@@ -8,7 +8,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use firn_replica::shard::{Blocker, ShardState, Span};
+use firn_common::Span;
+use firn_replica::shard::{Blocker, ShardState};
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use firn_common::Span;
 use firn_replica::planted::{self, Bug};
-use firn_replica::shard::{Span, results};
+use firn_replica::shard::results;
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::range::{Bounds, EntryRef, bounds_of_span, span_of};

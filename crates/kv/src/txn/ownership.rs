@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use firn_replica::shard::{ShardState, Span, results};
+use firn_common::Span;
+use firn_replica::shard::{ShardState, results};
 use firn_store::access::Right;
 use firn_store::backend::ScopedNamespace;
 use firn_store::range::{Bounds, span_of};

@@ -4,9 +4,9 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use firn_common::Span;
 use firn_engine::SelectPart;
 use firn_engine::key::prefix_end;
-use firn_replica::shard::Span;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::Batch;
 use firn_store::error::Error;

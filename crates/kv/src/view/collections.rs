@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::wire_enum;
 use firn_engine::{Db, WatchEvent};
-use firn_replica::wire_enum;
 use firn_store::access::Caller;
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result};

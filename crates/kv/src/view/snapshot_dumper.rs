@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_api::http::DOCUMENT_TYPE;
+use firn_common::wire::Wire as _;
 use firn_rdb::Object;
 use firn_rdb::part::Part;
-use firn_replica::wire::Wire as _;
 use firn_store::access::Caller;
 use firn_store::backend::ScopedNamespace;
 use firn_store::budget::Usage;

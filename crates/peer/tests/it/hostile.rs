@@ -197,11 +197,9 @@ async fn data_beyond_the_flow_control_window_is_refused() {
         queue_bytes: 1000,
     };
     let server = TestPeer::new(small);
-    let handler = crate::common::FnHandler(
-        |_: Bytes| -> firn_replica::transport::BoxFuture<'static, Bytes> {
-            Box::pin(std::future::pending())
-        },
-    );
+    let handler = crate::common::FnHandler(|_: Bytes| -> firn_common::BoxFuture<'static, Bytes> {
+        Box::pin(std::future::pending())
+    });
     let (address, _) = server
         .serve("127.0.0.1:0", std::sync::Arc::new(handler))
         .await;

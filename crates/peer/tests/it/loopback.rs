@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_peer::{ClassLimits, Direction};
-use firn_replica::transport::{BoxFuture, Class, Transport, TransportError};
+use firn_replica::transport::{Class, Transport, TransportError};
 use firn_testkit::address::free_address;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_io::Env;
 use firn_peer::{ClusterId, PeerOptions, ShardHandler, Tls};
 use firn_replica::shard::types::{Identity, ShardId};
-use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use firn_replica::transport::{Class, Peer, Transport, TransportError};
 use firn_testkit::certificates::{authority, issue};
 use parking_lot::Mutex;
 

@@ -3,10 +3,10 @@
 use std::ops::Bound;
 
 use firn_api::limits::DEFAULT_PAGE_ENTRIES;
+use firn_common::Span;
 use firn_kv::storage::document::{Document, is_document};
 use firn_kv::storage::segments::{DAMAGED, Segmented, is_segmented};
 use firn_kv::txn::scan::scan_range;
-use firn_replica::shard::Span;
 use firn_store::backend::write::durability_name;
 use firn_store::range::{self, Bounds, bounds_of, span_of};
 

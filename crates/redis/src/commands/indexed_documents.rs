@@ -5,9 +5,9 @@
 //! index. So after a failure the index still exists, with the remaining documents, and the client can send the command
 //! again.
 
+use firn_common::Span;
 use firn_kv::storage::document::meter::JsonMeter;
 use firn_kv::txn::scan::scan_range;
-use firn_replica::shard::Span;
 use firn_search::Document;
 use firn_store::budget::Usage;
 use firn_store::range::bounds_of_span;

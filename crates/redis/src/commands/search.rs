@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use firn_common::SpanMap;
 use firn_engine::formats;
 use firn_replica::index_marks::DEFINITIONS;
-use firn_replica::shard::SpanMap;
 use firn_search::Schema;
 use firn_store::access::Right;
 use firn_store::store::overdue::FirstDeadline;

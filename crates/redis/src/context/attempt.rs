@@ -1,7 +1,7 @@
 //! Runs the atomic steps of a job inside an attempt of the executor.
 
+use firn_common::Span;
 use firn_engine::ReadSet;
-use firn_replica::shard::Span;
 use firn_store::backend::history::may_have_written;
 use firn_store::txn::scans::Examined;
 

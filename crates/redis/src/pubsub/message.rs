@@ -1,6 +1,6 @@
 //! Pub/sub messages.
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 
 /// The channel on which the server announces failovers to Sentinel clients.
 pub const FAILOVER_CHANNEL: &[u8] = b"+switch-master";

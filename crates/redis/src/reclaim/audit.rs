@@ -8,8 +8,7 @@
 //! Credit finds the rows that cannot be looked up by key, such as a row in an expiry queue whose key was deleted long
 //! before its deadline.
 
-use firn_replica::shard::Span;
-use firn_replica::wire_struct;
+use firn_common::{Span, wire_struct};
 
 use crate::reclaim::findings::Findings;
 use crate::reclaim::table::{TableId, Tables};

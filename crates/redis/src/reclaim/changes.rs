@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use firn_common::Span;
 use firn_engine::watch::{Step, WatchPosition};
 use firn_engine::{Change, Db, SeqNo, Watch, WatchOptions};
 use firn_kv::storage::read_prefix;
-use firn_replica::shard::Span;
 use firn_store::range::successor;
 use firn_store::store::system::owner_of_subkey_namespace;
 

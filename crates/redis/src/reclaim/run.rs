@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::{BoxFuture, Span};
 use firn_engine::Durability;
 use firn_kv::storage::view::is_written;
-use firn_replica::shard::Span;
-use firn_replica::transport::BoxFuture;
 use firn_store::backend::expiry::EXPIRY_INTERVAL;
 use firn_store::error::{Error, Result};
 use parking_lot::Mutex;

@@ -6,16 +6,16 @@
 //! position       := lap | 1 u8, namespace ID | row
 //! ```
 //!
-//! The fields have the [encoding](firn_replica::wire) of their types. The garbage of all writes up to `version` has
+//! The fields have the [encoding](firn_common::wire) of their types. The garbage of all writes up to `version` has
 //! been deleted, or lies in the part that the audit still owes. Releases up to 0.1.5 can also store a position in
 //! a legacy index, with the tag 2. Such progress is discarded, which costs one full audit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use firn_common::Span;
+use firn_common::wire::Wire;
 use firn_engine::{Db, SeqNo};
-use firn_replica::shard::Span;
-use firn_replica::wire::Wire;
 use firn_store::backend::expiry::EXPIRY_INTERVAL;
 use firn_store::error::{Error, Result};
 use tokio::time::Instant;

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use firn_common::{Span, wire_enum};
 use firn_engine::{Db, Namespace};
 use firn_kv::storage::{from_ordered, ordered, pointers, ttl_index};
-use firn_replica::shard::Span;
-use firn_replica::wire_enum;
 use firn_store::store::system::owner_of_subkey_namespace;
 
 use crate::search::index::span_of;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::Span;
 use firn_engine::Scan;
 use firn_kv::storage::view::View;
-use firn_replica::shard::Span;
 use firn_store::backend::find_namespace;
 use firn_store::error::{Error, Result};
 use firn_store::store::system::subkey_namespace_name;

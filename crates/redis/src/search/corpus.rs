@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
 use firn_api::code::Code;
+use firn_common::wire::Reader;
+use firn_common::{Span, SpanMap};
 use firn_engine::{Db, Namespace, ScanOptions, Snapshot};
 use firn_replica::index_marks::{ENTRIES, Mark, QUEUE};
-use firn_replica::shard::{Span, SpanMap};
-use firn_replica::wire::Reader;
 use firn_search::stored::{RECORD, State};
 use firn_search::{Content, Corpus, KeyList, Rows, Scan};
 use firn_store::access::Caller;

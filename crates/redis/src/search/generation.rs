@@ -6,17 +6,16 @@
 //!              6 u8                     -> nothing; every batch of the background indexer rewrites it
 //! ```
 //!
-//! A generation has the [encoding](firn_replica::wire) of its fields.
+//! A generation has the [encoding](firn_common::wire) of its fields.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use firn_common::wire::Wire;
+use firn_common::{Span, SpanMap, wire_struct};
 use firn_engine::key::NamespaceId;
 use firn_engine::{Namespace, ScanOptions, Snapshot};
 use firn_kv::storage::view::View;
-use firn_replica::shard::{Span, SpanMap};
-use firn_replica::wire::Wire;
-use firn_replica::wire_struct;
 use firn_search::Schema;
 use firn_search::stored::State;
 use firn_store::error::Result;

@@ -6,14 +6,14 @@
 //!                                           or 2 u8 | the same | for each index: rebuilds | is altered | aliases
 //! ```
 //!
-//! The list has the [encoding](firn_replica::wire) of its types. It has version 2 only if that says more.
+//! The list has the [encoding](firn_common::wire) of its types. It has version 2 only if that says more.
 
 use std::sync::Arc;
 
+use firn_common::wire::{Reader, Wire};
+use firn_common::{Span, wire_struct};
 use firn_engine::key::prefix_end;
-use firn_replica::shard::Span;
-use firn_replica::wire::{Reader, Wire};
-use firn_replica::{index_marks, wire_struct};
+use firn_replica::index_marks;
 use firn_search::Schema;
 
 /// The key of all definitions.

@@ -1,7 +1,7 @@
 //! The messages between the node that coordinates a search and the shards. **Sent between nodes.**
 
-use firn_replica::wire::{Reader, Wire};
-use firn_replica::wire_enum;
+use firn_common::wire::{Reader, Wire};
+use firn_common::wire_enum;
 use firn_search::{Counts, Found, Hit, Summary};
 
 /// [`Counts`], with an encoding.

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::{BoxFuture, Span};
 use firn_kv::indexes::{IndexCredit, Indexes};
-use firn_replica::shard::Span;
-use firn_replica::transport::BoxFuture;
 
 use crate::state::Redis;
 

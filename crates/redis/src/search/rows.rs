@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::{Span, SpanMap};
 use firn_engine::{Namespace, ScanOptions, Snapshot};
-use firn_replica::shard::{Span, SpanMap};
 use firn_search::stored::RECORD;
 use firn_search::{KeyList, Rows, Scan};
 use firn_store::budget::Account;

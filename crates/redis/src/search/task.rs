@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::{BoxFuture, Span, wire_struct};
 use firn_engine::formats;
-use firn_replica::shard::Span;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire_struct;
 use firn_search::{Counts, Found, Hit, Request, Share, Summary, summarize};
 use firn_store::Store;
 use firn_store::access::Right;

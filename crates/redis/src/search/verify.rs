@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::SpanMap;
 use firn_engine::Namespace;
 use firn_kv::storage::view::View;
-use firn_replica::shard::SpanMap;
 use firn_search::stored::check;
 use firn_store::backend::find_namespace;
 use firn_store::error::Result;

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_io::work::waiting;
 use firn_kv::Kv;
 use firn_kv::txn::lookups::Lookups;
-use firn_replica::transport::BoxFuture;
 use firn_store::Store;
 use firn_store::access::Caller;
 use firn_store::backend::ScopedNamespace;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::wire::Wire;
 use firn_engine::SeqNo;
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u32, put_varint_u64};
 use firn_kv::batch::Found;
-use firn_replica::wire::Wire;
 use firn_store::Store;
 use firn_store::access::Caller;
 use firn_store::dedup::RequestId;

@@ -10,7 +10,7 @@
 //! The missing version is not known before the commit. But the answer is the next operation of the batch, so its own
 //! version is one higher.
 
-use firn_replica::wire::{Reader, Wire};
+use firn_common::wire::{Reader, Wire};
 use firn_store::dedup::MAX_REPLY_BYTES;
 use firn_store::idempotency::WrittenVersions;
 

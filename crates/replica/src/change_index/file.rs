@@ -11,13 +11,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use firn_common::wire::Wire as _;
 use firn_io::checksum::xxh3_64_seeded;
 use firn_io::codec::{Reader, put_u32, put_u64, put_varint_u64};
 use firn_io::fs::{Fs, OpenMode};
 use firn_io::{Error, Result};
 
 use super::frame::Summary;
-use crate::wire::Wire as _;
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: u64 = 12;

@@ -13,6 +13,7 @@
 
 use std::sync::Arc;
 
+use firn_common::wire_struct;
 use firn_engine::SeqNo;
 use firn_engine::feed::Committed;
 use firn_engine::key::NamespaceId;
@@ -20,7 +21,6 @@ use firn_io::codec::{Reader, put_bytes, put_u8, put_varint_u32, put_varint_u64};
 use firn_io::wal::Lsn;
 
 use crate::types::LogId;
-use crate::wire_struct;
 
 const ENTRY: u8 = 1;
 const NAMES: u8 = 2;

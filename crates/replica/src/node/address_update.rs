@@ -7,11 +7,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::BoxFuture;
+
 use super::{Inner, Node};
 use crate::error::{Error, Result};
 use crate::message::{AddressUpdateResponse, Request, Response};
 use crate::replicator::MemberChange;
-use crate::transport::BoxFuture;
 use crate::transport::{Class, Peer};
 use crate::types::{Member, NodeId};
 

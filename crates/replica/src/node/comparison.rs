@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use firn_common::tasks::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -33,7 +34,6 @@ use crate::error::{Error, Result};
 use crate::message::{Request, Response};
 use crate::node::{Inner, MAINTENANCE_INTERVAL, Node};
 use crate::raft::config::{Data, Reply};
-use crate::tasks::join_all;
 use crate::transport::{Class, Peer};
 use crate::types::{LogId, NodeId};
 

@@ -10,13 +10,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use firn_common::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::node::Node;
 use crate::node::monitoring::CONSENSUS;
-use crate::transport::BoxFuture;
 
 /// The time between two probes while the node has a leader.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::BoxFuture;
 use firn_engine::formats;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +19,6 @@ use crate::node::{Inner, Node};
 use crate::planted::{self, Bug};
 use crate::raft::config::{Data, Reply};
 use crate::raft::errors::client_error;
-use crate::transport::BoxFuture;
 use crate::types::NodeId;
 
 impl Node {

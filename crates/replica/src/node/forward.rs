@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::{BoxFuture, cancellation};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::cancellation;
 use crate::command::Write;
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, Node};
-use crate::transport::{BoxFuture, Class, Peer, TransportError};
+use crate::transport::{Class, Peer, TransportError};
 use crate::types::NodeId;
 
 /// Handler for calls from other nodes. Returns `None` if the outcome is unknown.

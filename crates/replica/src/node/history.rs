@@ -61,6 +61,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use firn_common::tasks::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
@@ -69,7 +70,6 @@ use crate::error::{Error, Result};
 use crate::history::{LogSample, exclude_each_other, outnumber};
 use crate::message::{AppendRequest, Request, Response};
 use crate::node::{Inner, Node};
-use crate::tasks::join_all;
 use crate::transport::{Class, Peer};
 use crate::types::{Entry, LogId, NodeId, Payload, Vote};
 

@@ -14,13 +14,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 use crate::node::{Inner, Node};
-use crate::transport::BoxFuture;
 
 /// The time after which a hold lapses.
 const MAX_HOLD: Duration = Duration::from_millis(100);

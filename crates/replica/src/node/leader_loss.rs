@@ -9,6 +9,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use firn_common::BoxFuture;
 use openraft_rt::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -16,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::node::{Inner, Node};
 use crate::raft::rt::LocalInstant;
-use crate::transport::{BoxFuture, Peer};
+use crate::transport::Peer;
 use crate::types::{NodeId, Vote};
 
 /// While the leader's process seems gone, a node checks this many times per heartbeat interval whether the leader has

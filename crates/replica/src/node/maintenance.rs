@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use firn_common::task_report::TaskEvent;
 use firn_engine::idle_log;
 use firn_io::exec::Priority;
 use tokio::time::{sleep, timeout};
@@ -15,7 +16,6 @@ use crate::node::{Inner, MAINTENANCE_INTERVAL, NO_TERM};
 use crate::raft::learners::Learners;
 use crate::raft::net::{RecoveredPeers, SnapshotTransfers};
 use crate::replicator::{Role, Status};
-use crate::task_report::TaskEvent;
 
 /// A leader without a quorum alternates between sending and staying silent for this many rounds each. A round is half
 /// the maximum election timeout. The silence is long enough for the followers that it still reaches to let its lease

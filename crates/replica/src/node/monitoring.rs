@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
+use firn_common::task_report::TaskReporter;
 use firn_engine::EventListener;
 
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::{Inner, Node};
-use crate::task_report::TaskReporter;
-use crate::transport::BoxFuture;
 use crate::transport::{Class, Peer};
 use crate::types::LogId;
 

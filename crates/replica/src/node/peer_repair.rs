@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use firn_common::task_report::TaskEvent;
 use firn_engine::key::FileId;
 use firn_engine::version::KeyRange;
 use firn_engine::{Damage, Db, RangeView, RepairOutcome, ViewEntry};
@@ -26,7 +27,6 @@ use super::Inner;
 use crate::error::Error;
 use crate::message::{ReadRangeRequest, Request, Response};
 use crate::node::monitoring::PEER_REPAIR;
-use crate::task_report::TaskEvent;
 use crate::transport::{Class, Peer};
 use crate::types::{Member, NodeId};
 

@@ -11,6 +11,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 
+use firn_common::Span;
 use firn_engine::ReadSet;
 use firn_engine::batch::{BatchReader, Operation};
 use firn_engine::key::{Kind, NamespaceId};
@@ -18,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::{Parsed, Write};
 use crate::planted::{self, Bug};
-use crate::shard::{Intent, ShardState, Span, Step};
+use crate::shard::{Intent, ShardState, Step};
 
 /// A batch with more operations is not indexed by key, because that would block the node's thread. It counts as a write
 /// to every key.

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
+use firn_common::BoxFuture;
+use firn_common::task_report::TaskReporter;
 use firn_io::exec::{Executor, Priority, ThreadPool};
 use openraft::Raft;
 use parking_lot::Mutex;
@@ -40,10 +42,8 @@ use crate::raft::machine::RaftMachine;
 use crate::raft::net::{RaftNet, RecoveredPeers, SnapshotTransfers};
 use crate::raft::rt::{self, LocalInstant};
 use crate::sim_control::SimProcess;
-use crate::task_report::TaskReporter;
 use crate::time::ClusterTime;
 use crate::transfer::SnapshotReceiver;
-use crate::transport::BoxFuture;
 
 impl Node {
     /// Starts a node in the caller's runtime, which must be a current-thread runtime.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use firn_common::task_report::TaskEvent;
 use firn_engine::{ExpiryHold, ExpiryHolds};
 use firn_io::exec::Priority;
 use firn_io::lead::Lead;
@@ -23,7 +24,6 @@ use crate::message::{Request, Response};
 use crate::node::monitoring::{CLOCK_OFFSET, TIME_SYNC};
 use crate::node::writes::Source;
 use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL, NO_TERM, Node, TIME_STEP};
-use crate::task_report::TaskEvent;
 use crate::time::ClockSample;
 use crate::transport::{Class, Peer};
 use crate::types::NodeId;

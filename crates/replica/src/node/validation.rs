@@ -22,6 +22,7 @@
 
 use std::sync::Arc;
 
+use firn_common::Span;
 use firn_engine::batch::Requirement;
 use firn_engine::{Db, ReadSet, WriteBatch, formats};
 use parking_lot::Mutex;
@@ -34,7 +35,7 @@ use crate::node::writes::PendingWrite;
 use crate::observation::Observation;
 use crate::outcome::Outcome;
 use crate::planted::{self, Bug};
-use crate::shard::{NamespaceKind, ShardState, Span};
+use crate::shard::{NamespaceKind, ShardState};
 
 /// The keys of more conditions than this are read in the background, even if they are in memory.
 const MAX_INLINE_CONDITIONS: usize = 4_096;

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
+use firn_common::cancellation::Cancellation;
 use firn_engine::Db;
 use openraft::errors::ClientWriteError;
 use parking_lot::Mutex;
@@ -13,7 +15,6 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
 use crate::batching::Batcher;
-use crate::cancellation::Cancellation;
 use crate::command::{self, CommandBuilder, Write};
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
@@ -28,7 +29,7 @@ use crate::raft::config::{CommittedLeaderId, Data, Reply, log_id};
 use crate::raft::errors::refused;
 use crate::request_id::Slots;
 use crate::shard::rows::USERS_NAMESPACE;
-use crate::transport::{BoxFuture, Class, Peer, TransportError};
+use crate::transport::{Class, Peer, TransportError};
 use crate::types::LogId;
 
 /// Batches larger than this are encoded in the background.

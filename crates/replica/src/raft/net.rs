@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_io::Env;
 use firn_io::exec::{Executor, Priority};
 use futures_util::stream::{self, FusedStream, StreamExt};
@@ -41,7 +42,7 @@ use crate::raft::learners::{InFlightBytes, Learners};
 use crate::raft::lease::LeaseDemand;
 use crate::raft::machine::RaftSnapshot;
 use crate::transfer::{Sender, TransferOptions};
-use crate::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use crate::transport::{Class, Peer, Transport, TransportError};
 use crate::types::{Member, NodeId};
 
 /// Maximum number of in-flight append requests per follower.

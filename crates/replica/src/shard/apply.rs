@@ -8,6 +8,8 @@ mod recovery;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use firn_common::SpanMap;
+use firn_common::wire::Wire;
 use firn_engine::batch::{BatchReader, Operation, Requirement};
 use firn_engine::key::NamespaceId;
 use firn_engine::state_machine::apply::{Change, EntryWriter};
@@ -20,13 +22,11 @@ use crate::planted::{self, Bug};
 use crate::shard::intent::{Intent, TxnInfo};
 use crate::shard::operations::{append, delete_span, deleted_span};
 use crate::shard::rows::{self, SelfRow, StepRow};
-use crate::shard::span::SpanMap;
 use crate::shard::state::{Blocker, NamespaceKind, ShardState};
 use crate::shard::step::Step;
 use crate::shard::types::{
     CATALOG_SHARD, CatalogVersion, Causes, Identity, Piece, PieceState, Record, TxnId,
 };
-use crate::wire::Wire;
 
 /// Maximum rows of index marks per batch. This many fit in a batch whatever their size.
 const MARKS_PER_BATCH: usize = 4_096;

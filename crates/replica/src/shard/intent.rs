@@ -1,15 +1,14 @@
 //! An intent: one shard's prepared part of a write over several shards. It locks the keys that it writes or checks.
 
 use bytes::Bytes;
+use firn_common::wire::{Reader, Wire};
+use firn_common::{Span, wire_struct};
 use firn_engine::SeqNo;
 use firn_engine::batch::{BatchReader, Operation};
 use firn_engine::key::NamespaceId;
 
 use crate::shard::operations::deleted_span;
-use crate::shard::span::Span;
 use crate::shard::types::{ShardId, TxnId};
-use crate::wire::{Reader, Wire};
-use crate::wire_struct;
 
 /// The facts about a transaction that its coordinator stores with each intent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

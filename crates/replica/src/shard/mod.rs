@@ -5,7 +5,6 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`span`] | key ranges, and maps from ranges to values |
 //! | [`types`] | identities, transaction records and pieces |
 //! | [`operations`] | copies operations between batches |
 //! | [`intent`] | a prepared part of a write over several shards |
@@ -36,7 +35,6 @@ pub mod intent;
 pub mod operations;
 pub mod results;
 pub mod rows;
-pub mod span;
 pub mod state;
 pub mod step;
 #[cfg(test)]
@@ -45,7 +43,6 @@ pub mod types;
 
 pub use fence::{Fence, ShardView};
 pub use intent::Intent;
-pub use span::{Span, SpanMap};
 pub use state::{Blocker, NamespaceKind, ShardState};
 pub use step::Step;
 pub use types::{Causes, Identity, Piece, PieceState, Record, ShardId, StoreId, TxnId};

@@ -1,11 +1,10 @@
 //! Adds the operations of one batch to another.
 
+use firn_common::Span;
 use firn_engine::batch::Operation;
 use firn_engine::key::{Kind, NamespaceId};
 use firn_engine::options::MAX_KEY_BYTES;
 use firn_engine::{Error, Result, WriteBatch};
-
-use crate::shard::span::Span;
 
 /// Appends `operation`. With `ttl_ms`, the leader that proposes the batch recomputes the expiry time.
 pub fn append(batch: &mut WriteBatch, operation: Operation<'_>, ttl_ms: Option<u64>) -> Result<()> {

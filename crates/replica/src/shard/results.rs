@@ -10,7 +10,7 @@
 //! A move does not delete the results from the source shard, nor does an abandoned move delete them from the target.
 //! Such leftovers are harmless: they stay true until they expire, and only the owner reads a result.
 
-use crate::shard::span::Span;
+use firn_common::Span;
 
 /// The system namespace of the results. A cluster has it only from format version 9.
 pub const NAMESPACE: &str = "\u{1}results";

@@ -1,6 +1,6 @@
 //! The stored form of a shard's state: rows of the system namespace [`NAMESPACE`].
 //!
-//! A value is a version byte (1), followed by the [encoding](crate::wire) of its type.
+//! A value is a version byte (1), followed by the [encoding](firn_common::wire) of its type.
 //!
 //! | Key | Value |
 //! |---|---|
@@ -17,12 +17,12 @@
 //!
 //! Without a row `ranges/ID`, the catalog shard owns the whole namespace, and other shards own nothing of it.
 
+use firn_common::wire::Wire;
+use firn_common::wire_struct;
 use firn_engine::key::NamespaceId;
 
 use crate::index_marks;
 use crate::shard::types::{Causes, Identity, TxnId};
-use crate::wire::Wire;
-use crate::wire_struct;
 
 /// The system namespace of the rows. It exists only in a shard.
 pub const NAMESPACE: &str = "\u{1}shard";

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+use firn_common::{Span, SpanMap};
 use firn_engine::batch::{BatchReader, Operation, Requirement};
 use firn_engine::key::NamespaceId;
 use firn_engine::{Db, Error, ScanOptions, SeqNo, WriteBatch};
@@ -12,7 +13,6 @@ use crate::shard::intent::Intent;
 use crate::shard::operations::deleted_span;
 use crate::shard::results;
 use crate::shard::rows::{self, SelfRow};
-use crate::shard::span::{Span, SpanMap};
 use crate::shard::types::{
     CATALOG_SHARD, CatalogVersion, Identity, Piece, PieceState, Record, TxnId,
 };

@@ -6,13 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use firn_common::{Span, wire_enum};
 use firn_engine::SeqNo;
 use firn_engine::key::NamespaceId;
 
 use crate::shard::intent::TxnInfo;
-use crate::shard::span::Span;
 use crate::shard::types::{CatalogVersion, Identity, Piece, ShardId, StoreId, TxnId};
-use crate::wire_enum;
 
 /// A change of a shard's state.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use firn_common::{Span, SpanMap};
 use firn_engine::key::NamespaceId;
 use firn_engine::version::edit::Applied;
 use firn_engine::{Applier, Condition, Db, Options, SeqNo, WriteBatch};

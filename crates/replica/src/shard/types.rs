@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use firn_common::{Span, wire_struct};
 use firn_engine::SeqNo;
 use firn_engine::key::NamespaceId;
-
-use crate::shard::span::Span;
-use crate::wire_struct;
 
 /// The number of a shard. Numbers are never reused.
 pub type ShardId = u16;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::http::MemberReply;
-use firn_replica::tasks;
+use firn_common::tasks;
 use firn_service::redis::blocking::{replica_wait_args, sync_wait_args};
 
 use crate::commands::CommandResult;

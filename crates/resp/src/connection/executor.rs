@@ -6,7 +6,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use firn_replica::cancellation::Cancellation;
+use firn_common::cancellation::Cancellation;
 use firn_service::Service;
 use firn_service::error::client_left;
 use firn_service::forwarding::Unblock;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use firn_service::budget::{Allowance, COUNTED_REPLY_BYTES, UNCOUNTED_BUFFER_BYTES};
 use firn_service::error::Error;
 use firn_service::input_buffer::{BUFFER_INPUT_AFTER, ClientStream, InputBuffer, Peer};

@@ -230,7 +230,8 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
-    use firn_replica::transport::{BoxFuture, TransportError};
+    use firn_common::BoxFuture;
+    use firn_replica::transport::TransportError;
     use firn_service::message::Message;
 
     use super::*;

@@ -1,8 +1,9 @@
 //! Carries the calls of a link to a node of another shard.
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_replica::message::{Request, Response};
-use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use firn_replica::transport::{Class, Peer, Transport, TransportError};
 use firn_service::Core;
 use firn_service::shard::ShardPeer;
 

@@ -7,11 +7,11 @@
 use std::sync::{Arc, Weak};
 
 use firn_api::code::Code;
+use firn_common::wire::Wire;
+use firn_common::{BoxFuture, wire_enum};
+use firn_replica::NodeId;
 use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire::Wire;
-use firn_replica::{NodeId, wire_enum};
 use firn_service::Core;
 use firn_service::error::{Error, Result};
 use firn_service::restrictions::Action;

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use firn_common::tasks;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::tasks;
 use firn_service::Core;
 use firn_service::agreement::{BACKUP_TO, NodeSettings};
 use firn_service::error::{Error, Result};

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use firn_api::http::ClusterReply;
 use firn_cluster::evidence::{Listing, Successor};
+use firn_common::tasks::join_all;
 use firn_replica::message::AddressUpdateResponse;
-use firn_replica::tasks::join_all;
 use firn_replica::transport::Peer;
 use firn_replica::{Member, MemberChange, Replicator, Status};
 use firn_service::backoff::Backoff;

@@ -3,7 +3,7 @@
 //!
 //! Each key contains the cluster's ID. A restored or recovered store has a new ID, so it starts without facts.
 
-use firn_replica::tasks;
+use firn_common::tasks;
 use firn_service::Core;
 
 /// The system namespace of the facts.

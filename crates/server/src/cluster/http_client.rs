@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::http::{ClaimBody, ClaimReply, FORMAT_VERSION_HEADER};
+use firn_common::tasks;
 use firn_peer::Tls;
 use firn_replica::formats;
-use firn_replica::tasks;
 use firn_service::access::secret::Digest;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use http::{HeaderMap, Method, Request, StatusCode};

@@ -56,11 +56,11 @@ use firn_api::code::Code;
 use firn_api::http::{ClusterReply, MemberReply};
 use firn_api::status::{ClusterHealth, ClusterState, MemberState};
 use firn_cluster::{Identity, Settings, StateFile, Verdict, Wait};
+use firn_common::tasks;
 use firn_engine::Options;
 use firn_io::Env;
 use firn_io::clock::Clock;
 use firn_io::exec::ThreadPool;
-use firn_replica::tasks;
 use firn_replica::transport::Peer;
 use firn_replica::{
     Member, MemberChange, Node, NodeEnv, NodeOptions, NodeThread, Replicator, Role, Status,

@@ -10,14 +10,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use firn_cluster::Identity;
+use firn_common::{BoxFuture, tasks};
 use firn_io::Env;
 use firn_peer::{
     Caller, Direction, Doorbell, Expiry, LinkStats, Listener, NO_NODE, PeerOptions, Peers,
     ShardHandler, Tls, TlsFiles, Voting,
 };
 use firn_replica::data_dir::DataDir;
-use firn_replica::tasks;
-use firn_replica::transport::{BoxFuture, Transport};
+use firn_replica::transport::Transport;
 use firn_replica::{Node, Timing};
 use firn_service::shard::transport::ShardTransport;
 use parking_lot::Mutex;

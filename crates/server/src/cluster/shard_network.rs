@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::{BoxFuture, tasks};
 use firn_peer::{Peers, ShardHandler};
 use firn_replica::shard::types::Identity;
-use firn_replica::tasks;
-use firn_replica::transport::{BoxFuture, Peer, TransportError};
+use firn_replica::transport::{Peer, TransportError};
 use firn_service::shard::transport::{ShardPeer, ShardTransport};
 use firn_service::{Core, INLINE_WRITE_BYTES};
 use tokio::runtime::Handle;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_replica::cancellation::Cancellation;
+use firn_common::cancellation::Cancellation;
 use firn_service::Caller;
 use firn_service::access::Requirement;
 use firn_service::error::{Error, Result};

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_replica::tasks;
+use firn_common::tasks;
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::codegen::Service as _;

@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::tasks;
 use firn_engine::Change;
-use firn_replica::tasks;
 use firn_service::error::{Error, Result};
 use firn_service::request::watch::{
     ChangeRef, Heartbeat, Progress, Reservation, Reservations, Sink, StreamEncoder, WatchClient,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_api::text::base64_decode;
-use firn_replica::cancellation::Cancellation;
+use firn_common::cancellation::Cancellation;
 use firn_service::access::rate_limit::Client;
 use firn_service::access::{Credentials, DEFAULT_USER};
 use firn_service::error::{Error, Result};

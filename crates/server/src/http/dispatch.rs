@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_api::text;
-use firn_replica::cancellation::Cancellation;
+use firn_common::cancellation::Cancellation;
 use firn_service::DEFAULT_NAMESPACE;
 use firn_service::access::Requirement;
 use firn_service::access::rate_limit::Client;

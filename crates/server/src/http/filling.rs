@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use firn_replica::tasks;
+use firn_common::tasks;
 use firn_service::error::{Error, Result};
 use firn_service::request::scan::{RangeScan, Sink};
 use tokio::task::JoinHandle;

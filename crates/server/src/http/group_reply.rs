@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_replica::cancellation::Cancellation;
-use firn_replica::tasks;
+use firn_common::cancellation::Cancellation;
+use firn_common::tasks;
 use firn_service::Core;
 use firn_service::request::group::{Group, Outcome, Outcomes};
 use firn_service::reserved_bytes::ReservedBytes;

@@ -22,8 +22,8 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::http::{NDJSON, PREFER_TIME, PREFERENCE_APPLIED, SSE};
 use firn_api::text::{self, Enc};
+use firn_common::tasks;
 use firn_engine::Change;
-use firn_replica::tasks;
 use firn_service::DEFAULT_NAMESPACE;
 use firn_service::error::{Error, Result};
 use firn_service::request::watch::{

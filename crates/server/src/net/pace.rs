@@ -26,8 +26,8 @@ use std::sync::Arc;
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-use firn_replica::cancellation::Cancellation;
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
+use firn_common::cancellation::Cancellation;
 use firn_service::line::{ConnectionKind, was_refused};
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -12,9 +12,9 @@ use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use firn_common::tasks;
 use firn_io::rng::Entropy;
 use firn_peer::Tls;
-use firn_replica::tasks;
 use firn_resp::Frontend;
 use firn_resp::connection::Accepted;
 use firn_resp::stats::ThreadCounters;

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use firn_service::request::watch::WatchClient;
 use firn_service::restrictions::Restrictions;
 use hyper::server::conn::http1;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::tasks;
 use firn_io::fs::Fs;
 use firn_io::fs::guard::GuardedFs;
-use firn_replica::tasks;
 
 /// Interval between checks of an idle server.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -12,8 +12,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use firn_api::code::Code;
+use firn_common::tasks;
 use firn_peer::{PendingConnections, Tls};
-use firn_replica::tasks;
 use firn_service::error::{Error, Result};
 use futures_util::future::BoxFuture;
 use http::StatusCode;

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use firn_service::budget::Connections;
 use firn_service::error::Result;
 use firn_service::line::{Class, Slot, Stop};

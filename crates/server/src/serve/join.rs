@@ -20,7 +20,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::http::{ClaimBody, ClaimReply, JoinBody, JoinReply, NodeBody, Problem};
 use firn_cluster::Identity;
-use firn_replica::tasks::join_all;
+use firn_common::tasks::join_all;
 use firn_replica::{Member, Replicator};
 use serde::{Deserialize, Serialize};
 use tokio::net::{ToSocketAddrs, lookup_host};

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_cluster::{Fence, Identity, Reason, StateFile};
+use firn_common::tasks;
 use firn_engine::Options;
 use firn_engine::filenames::CURRENT;
 use firn_io::Env;
@@ -23,7 +24,6 @@ use firn_io::fs::scratch::ScratchDir;
 use firn_peer::Doorbell;
 use firn_replica::Member;
 use firn_replica::data_dir::DataDir;
-use firn_replica::tasks;
 use tokio::time::sleep;
 
 use crate::backup::new_cluster::NewCluster;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use firn_cluster::{Identity, Settings, StateFile};
+use firn_common::tasks;
 use firn_engine::formats::PAGED;
 use firn_engine::{Compression, Db, Options};
 use firn_io::Env;
@@ -12,7 +13,6 @@ use firn_io::exec::ThreadPool;
 use firn_peer::{Tls, Voting};
 use firn_replica::log_store::LogStoreOptions;
 use firn_replica::shard::ShardState;
-use firn_replica::tasks;
 use firn_replica::{Member, NodeOptions};
 use firn_service::agreement::NodeSettings;
 

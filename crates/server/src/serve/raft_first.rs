@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
+use firn_common::{BoxFuture, tasks};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

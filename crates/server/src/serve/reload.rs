@@ -19,8 +19,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use firn_common::tasks;
 use firn_peer::Tls;
-use firn_replica::tasks;
 use firn_service::Core;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;

@@ -1,6 +1,6 @@
 //! SIGTERM and SIGINT request a shutdown.
 
-use firn_replica::tasks;
+use firn_common::tasks;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::telemetry::logging;

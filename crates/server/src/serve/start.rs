@@ -7,11 +7,11 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::tasks::spawn_blocking;
 use firn_engine::Db;
 use firn_io::Env;
 use firn_io::stable_clock::StableClock;
 use firn_peer::Tls;
-use firn_replica::tasks::spawn_blocking;
 use firn_service::access::Configured;
 use firn_service::redis::databases::{MAX_DATABASES, database_name};
 use firn_service::{Caller, Core, Parts};

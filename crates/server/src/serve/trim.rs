@@ -9,8 +9,8 @@
 
 use std::time::Duration;
 
+use firn_common::tasks;
 use firn_io::pages::trim_allocator;
-use firn_replica::tasks;
 use tokio::time::{Instant, sleep};
 
 const INTERVAL: Duration = Duration::from_millis(100);

@@ -5,7 +5,7 @@
 
 use firn_api::shards::{ShardHealth, ShardSummary};
 use firn_api::status::{ClusterHealth, ClusterState, DiskSpace};
-use firn_replica::tasks::join_all;
+use firn_common::tasks::join_all;
 use firn_service::Core;
 
 use crate::backup::Backups;

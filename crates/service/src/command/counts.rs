@@ -8,15 +8,15 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::tasks::join_all;
+use firn_common::{Span, wire_struct};
 use firn_io::work::waiting;
 use firn_kv::state::key_counts::summary::KeySummary;
 use firn_kv::txn::scan::random_key;
 use firn_kv::{Kv, Transaction};
 use firn_redis::database_name;
 use firn_redis::error::CommandError;
-use firn_replica::shard::{Blocker, ShardView, Span};
-use firn_replica::tasks::join_all;
-use firn_replica::wire_struct;
+use firn_replica::shard::{Blocker, ShardView};
 use firn_shard::Shards;
 use firn_shard::commit::Committer;
 use firn_shard::members::Members;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use firn_common::tasks::join_all;
 use firn_redis::Redis;
 use firn_redis::pubsub::event::{Event, RedisEvent};
 use firn_redis::pubsub::message::Message;
 use firn_redis::wire::{self, decode_published, encode_published};
-use firn_replica::tasks::join_all;
 use firn_shard::Shards;
 use firn_shard::members::Members;
 use firn_shard::members::list::serving;

@@ -63,14 +63,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::wire::Wire;
+use firn_common::{BoxFuture, Span, SpanMap, tasks};
 use firn_engine::batch::BatchReader;
 use firn_kv::batch::{Action, KvBatch, Op};
 use firn_kv::databases::database_name;
 use firn_redis::request::CommandRequest;
-use firn_replica::shard::{Span, SpanMap};
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire::Wire;
 use firn_shard::Shards;
 use firn_shard::rpc::Rpc;
 use firn_shard::rpc::message::{Serve, call, kind};

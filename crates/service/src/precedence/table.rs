@@ -25,7 +25,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use firn_replica::shard::SpanMap;
+use firn_common::SpanMap;
 use tokio::time::Instant;
 
 /// How often one transaction may hold up the plain writes of a node without a pause.
@@ -197,7 +197,7 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use firn_replica::shard::Span;
+    use firn_common::Span;
 
     use super::*;
     use crate::precedence::{MAX_PLAIN_WAIT, MAX_TIME, PLAIN_AGE};

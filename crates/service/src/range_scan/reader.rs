@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::limits::{DEFAULT_PAGE_BYTES, DEFAULT_PAGE_ENTRIES};
+use firn_common::BoxFuture;
+use firn_common::cancellation::Cancellation;
 use firn_engine::ScanOptions;
 use firn_kv::Kv;
 use firn_kv::view::collections::TypedValues;
-use firn_replica::cancellation::Cancellation;
-use firn_replica::transport::BoxFuture;
 use firn_shard::Shards;
 use firn_shard::scan::Scanner;
 use firn_shard::scan::range::{ScanReader, ShardedEntries, ShardedScan};

@@ -16,12 +16,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::wire::Wire;
+use firn_common::{BoxFuture, Span, tasks, wire_enum, wire_struct};
 use firn_kv::chunk::{EntryChunk, KeyValue};
 use firn_kv::view::collections::Detail;
-use firn_replica::shard::Span;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire::Wire;
-use firn_replica::{NodeId, tasks, wire_enum, wire_struct};
+use firn_replica::NodeId;
 use firn_shard::members::Members;
 use firn_shard::rpc::Rpc;
 use firn_shard::rpc::message::{Serve, call, kind};

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use firn_api::checkpoint::{CopyFile, CopyReply};
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_io::fs::OpenMode;
 use firn_io::fs::scratch::ScratchDir;
-use firn_replica::transport::BoxFuture;
 use firn_store::access::Right;
 use firn_store::error::{Error, Result};
 

@@ -13,8 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
+use firn_common::{BoxFuture, tasks};
 use firn_store::access::credential::Credential;
 use firn_store::access::queues::QueuePermit;
 use firn_store::access::rate_limit::Client;

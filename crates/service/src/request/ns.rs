@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::http::NamespaceBody;
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use firn_store::backend::{Consistency, is_system};
 use firn_store::error::{Error, Result};
 

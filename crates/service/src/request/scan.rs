@@ -1,6 +1,6 @@
 //! Range scans: pages, cursors and streams.
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use firn_store::access::Right;
 use firn_store::error::Result;
 

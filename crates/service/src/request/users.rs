@@ -12,9 +12,8 @@
 use std::collections::BTreeSet;
 
 use firn_api::code::Code;
+use firn_common::{BoxFuture, tasks};
 use firn_engine::Condition;
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
 use firn_store::access::DEFAULT_USER;
 use firn_store::access::credential::{self};
 use firn_store::access::user::{check_name, decode, encode};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_replica::shard::ShardId;
-use firn_replica::transport::BoxFuture;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::error::{Error, Result};
 

@@ -10,11 +10,11 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use firn_common::BoxFuture;
 pub use firn_engine::DEFAULT_NAMESPACE;
 use firn_engine::{Db, Stats};
 use firn_kv::Kv;
 use firn_redis::Redis;
-use firn_replica::transport::BoxFuture;
 use firn_shard::Shards;
 use firn_store::Store;
 use firn_store::access::Caller;

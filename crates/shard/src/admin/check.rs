@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use firn_api::shards::ShardCheck;
+use firn_common::tasks::join_all;
+use firn_common::{BoxFuture, Span, SpanMap};
+use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, Span, SpanMap};
-use firn_replica::tasks::join_all;
-use firn_replica::transport::BoxFuture;
 use firn_store::access::Caller;
 use firn_store::error::Result;
 use tokio::time::sleep;

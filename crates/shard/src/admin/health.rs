@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_replica::shard::ShardId;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::Result;
 use tokio::time::timeout;
 

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use firn_api::text::percent_encode;
+use firn_common::wire::Wire;
+use firn_common::{Span, SpanMap, wire_struct};
 use firn_engine::key::NamespaceId;
 use firn_engine::{Namespace, ScanOptions};
 use firn_replica::shard::operations::deleted_span;
-use firn_replica::shard::{
-    Causes, Intent, NamespaceKind, PieceState, ShardId, ShardView, Span, SpanMap, TxnId,
-};
-use firn_replica::wire::Wire;
-use firn_replica::wire_struct;
+use firn_replica::shard::{Causes, Intent, NamespaceKind, PieceState, ShardId, ShardView, TxnId};
 use firn_store::backend::read_error;
 use firn_store::error::Result;
 use xxhash_rust::xxh3::xxh3_64;

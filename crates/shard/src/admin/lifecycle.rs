@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::shards::{Candidate, Invitation, ShardNode, ShardStatus};
+use firn_common::BoxFuture;
+use firn_common::tasks::join_all;
+use firn_common::wire::Wire;
 use firn_engine::{ScanOptions, SeqNo, formats};
 use firn_replica::shard::rows::CATALOG_NAMESPACE;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{Causes, Identity, NamespaceKind, ShardId, Step};
-use firn_replica::tasks::join_all;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire::Wire;
 use firn_replica::{Error as ReplicaError, Outcome};
 use firn_store::access::{Caller, Right, USERS};
 use firn_store::backend::read_error;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::tasks::join_all;
 use firn_io::lead::Lead;
 use firn_replica::shard::ShardId;
-use firn_replica::tasks::join_all;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use tokio::time::{Instant, sleep_until, timeout};
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_replica::Error as ReplicaError;
 use firn_replica::formats;
 use firn_replica::shard::ShardId;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 
 use crate::agreement::Agreement;

@@ -10,9 +10,9 @@
 use std::sync::Arc;
 
 use firn_cluster::evidence::MissingVersion;
+use firn_common::tasks::join_all;
 use firn_engine::{Db, SeqNo};
 use firn_replica::shard::{ShardId, rows};
-use firn_replica::tasks::join_all;
 use firn_replica::version_gap::{self, VersionGap};
 use firn_store::error::Result;
 use tokio::time::timeout;

@@ -27,11 +27,10 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_cluster::evidence::{MissingVersion, ShardEvidence};
+use firn_common::tasks::join_all;
+use firn_common::{BoxFuture, wire_struct};
 use firn_engine::SeqNo;
 use firn_replica::shard::ShardId;
-use firn_replica::tasks::join_all;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
 use tokio::time::{sleep, timeout};
 

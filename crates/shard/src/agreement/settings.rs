@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::BoxFuture;
+use firn_common::tasks::join_all;
 use firn_replica::shard::ShardId;
-use firn_replica::tasks::join_all;
-use firn_replica::transport::BoxFuture;
 use firn_store::agreement::{BACKUP_TO, NodeSettings};
 use firn_store::error::Result;
 use tokio::time::timeout;

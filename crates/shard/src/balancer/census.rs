@@ -13,9 +13,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use firn_common::{Span, SpanMap};
 use firn_engine::SeqNo;
 use firn_engine::key::NamespaceId;
-use firn_replica::shard::{Span, SpanMap};
 
 /// Adjacent keys of one namespace.
 #[derive(Clone, Debug, Default)]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::tasks::join_all;
 use firn_replica::shard::ShardId;
-use firn_replica::tasks::join_all;
 use firn_store::error::Result;
 use tokio::time::timeout;
 

@@ -19,8 +19,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use firn_replica::shard::{ShardId, Span};
-use firn_replica::wire_struct;
+use firn_common::{Span, wire_struct};
+use firn_replica::shard::ShardId;
 
 use crate::catalog::jobs::Reason;
 

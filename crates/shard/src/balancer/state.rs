@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use firn_common::{wire_enum, wire_struct};
 use firn_replica::shard::ShardId;
-use firn_replica::{wire_enum, wire_struct};
 
 /// What the balancer does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::{Span, wire_struct};
 use firn_engine::watch::WatchBatch;
 use firn_engine::{Change, Namespace, SeqNo, WatchOptions};
 use firn_replica::shard::rows::{
     StepRow, {self},
 };
-use firn_replica::shard::{NamespaceKind, ShardView, Span, Step};
-use firn_replica::wire_struct;
+use firn_replica::shard::{NamespaceKind, ShardView, Step};
 use firn_store::backend::read_error;
 use firn_store::error::{Error, Result};
 

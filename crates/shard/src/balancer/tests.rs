@@ -1,7 +1,8 @@
 //! Runs the plan against a model of a store, until it rests.
 
+use firn_common::Span;
 use firn_io::rng::Rng;
-use firn_replica::shard::{ShardId, Span};
+use firn_replica::shard::ShardId;
 
 use crate::balancer::plan::{Move, Segment, Shard, Thresholds, is_busy, plan};
 use crate::catalog::jobs::Reason;

@@ -1,12 +1,12 @@
 //! The catalog's row `balance`: what operators have told the balancer. Without the row, it is on.
 
 use firn_api::code::Code;
+use firn_common::wire_struct;
 use firn_engine::Condition;
 use firn_replica::shard::ShardId;
 use firn_replica::shard::rows::{
     CATALOG_NAMESPACE, {self},
 };
-use firn_replica::wire_struct;
 use firn_store::error::{Error, Result};
 
 use crate::catalog::Catalog;

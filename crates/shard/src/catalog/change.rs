@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::{BoxFuture, wire_enum, wire_struct};
 use firn_engine::{Condition, DEFAULT_NAMESPACE, ScanOptions, SeqNo};
+use firn_replica::Outcome;
 use firn_replica::shard::Step;
 use firn_replica::shard::rows::CATALOG_NAMESPACE;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::transport::BoxFuture;
-use firn_replica::{Outcome, wire_enum, wire_struct};
 use firn_store::access::USERS;
 use firn_store::backend::{commit_of, find_namespace, read_error};
 use firn_store::error::{Error, RETRY_LATER_MS, RETRY_SOON_MS, Result};

@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::wire_struct;
+use firn_replica::Outcome;
 use firn_replica::shard::rows::{
     CATALOG_NAMESPACE, COPIED_NAMESPACES, {self},
 };
 use firn_replica::shard::types::{CATALOG_SHARD, CatalogVersion};
 use firn_replica::shard::{ShardId, ShardView, Step};
-use firn_replica::{Outcome, wire_struct};
 use firn_store::access::USERS;
 use firn_store::backend::{find_namespace, read_error};
 use firn_store::error::{Error, Result};

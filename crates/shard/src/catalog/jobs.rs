@@ -6,11 +6,12 @@
 use firn_api::code::Code;
 use firn_api::shards::MoveJob;
 use firn_api::text::percent_encode;
+use firn_common::{Span, wire_enum, wire_struct};
 use firn_engine::key::NamespaceId;
 use firn_engine::{Condition, DEFAULT_NAMESPACE, Db, Namespace, ScanOptions, SeqNo};
+use firn_replica::Outcome;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, ShardView, Span, Step, rows};
-use firn_replica::{Outcome, wire_enum, wire_struct};
+use firn_replica::shard::{ShardId, ShardView, Step, rows};
 use firn_store::backend::batch::Batch;
 use firn_store::backend::{find_namespace, read_error};
 use firn_store::error::{Error, Result};

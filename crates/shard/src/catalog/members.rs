@@ -18,12 +18,13 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::wire_enum;
+use firn_replica::Outcome;
 use firn_replica::shard::rows::{
     CATALOG_NAMESPACE, {self},
 };
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, ShardState, Step};
-use firn_replica::{Outcome, wire_enum};
 use firn_store::error::{Error, Result};
 
 use crate::agreement::position::are_apart;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::tasks::join_all;
 use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::tasks::join_all;
-use firn_replica::transport::BoxFuture;
 use firn_store::access::absence::UsersSource;
 use firn_store::error::{Error, Result};
 use tokio::time::timeout;

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_kv::storage::script_receipt::receipt_key;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::Result;
 use tokio::time::timeout;
 

@@ -3,11 +3,12 @@
 //! Each shard counts its own versions, and a new namespace starts on shard 0. So before a dropped name is used again,
 //! shard 0 skips all versions that other shards may have given to the old keys. A move raises its target as usual.
 
+use firn_common::Span;
 use firn_engine::SeqNo;
 use firn_engine::key::NamespaceId;
 use firn_replica::Outcome;
+use firn_replica::shard::Step;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{Span, Step};
 use firn_store::error::Result;
 
 use crate::catalog::Catalog;

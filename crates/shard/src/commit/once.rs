@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::wire::{Reader, Wire};
 use firn_replica::receipts::SETTLE_LIMIT;
 use firn_replica::shard::ShardId;
-use firn_replica::wire::{Reader, Wire};
 use firn_replica::{Outcome, Write, formats};
 use firn_store::dedup::{self, OnCancel, RequestId};
 use firn_store::error::{Error, Result};

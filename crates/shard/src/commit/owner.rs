@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::{Span, tasks, wire_struct};
 use firn_engine::{Change, Namespace, ReadSet, ScanOptions, SeqNo};
 use firn_kv::chunk::{Demand, EntryChunk};
 use firn_kv::storage::unfinished::Registration;
-use firn_replica::shard::{Blocker, ShardView, Span, results};
-use firn_replica::{tasks, wire_struct};
+use firn_replica::shard::{Blocker, ShardView, results};
 use firn_store::backend::cold::{Depth, read_overlapped};
 use firn_store::backend::history::has_change;
 use firn_store::backend::{Consistency, find_namespace};

@@ -17,14 +17,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::tasks::try_join_all;
+use firn_common::{BoxFuture, Span, SpanMap, wire_struct};
 use firn_engine::key::NamespaceId;
 use firn_engine::{ReadSet, SeqNo};
 use firn_replica::planted::{self, Bug};
 use firn_replica::shard::operations::deleted_span;
-use firn_replica::shard::{Blocker, Intent, ShardId, Span, SpanMap, TxnId};
-use firn_replica::tasks::try_join_all;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire_struct;
+use firn_replica::shard::{Blocker, Intent, ShardId, TxnId};
 use firn_store::backend::read_error;
 use firn_store::error::{Error, Result};
 use firn_store::pool::WorkKind;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::tasks::{self, join_all};
 use firn_replica::Outcome;
 use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::{Blocker, Intent, Record, ShardId, Step, TxnId};
-use firn_replica::tasks::{self, join_all};
-use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use tokio::time::timeout;
 

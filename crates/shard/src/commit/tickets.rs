@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::Span;
 use firn_engine::key::NamespaceId;
 use firn_engine::{ExpiryHold, ReadSet};
-use firn_replica::shard::Span;
 use firn_store::Store;
 use firn_store::txn::reservation::{FIRST_TICKET, Reservations};
 use parking_lot::Mutex;

@@ -67,16 +67,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::cancellation::Cancellation;
+use firn_common::tasks::{self, join_all};
 use firn_engine::Commit;
 use firn_replica::Outcome;
-use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::intent::TxnInfo;
 use firn_replica::shard::{ShardId, Step, TxnId};
-use firn_replica::tasks::{self, join_all};
-use firn_replica::transport::BoxFuture;
 use firn_store::backend::commit_of;
 use firn_store::error::{Error, Result};
 

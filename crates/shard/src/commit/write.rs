@@ -7,16 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::cancellation::Cancellation;
+use firn_common::{BoxFuture, tasks};
 use firn_engine::{Commit, Durability};
 use firn_kv::indexes::IndexCredit;
 use firn_replica::Outcome;
-use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::{Blocker, ShardId, results};
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
 use firn_store::backend::batch::Batch;
 use firn_store::backend::commit_of;
 use firn_store::backend::write::{INLINE_WRITE_BYTES, WriteMode};

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::{wire_enum, wire_struct};
 use firn_engine::ScanOptions;
 use firn_replica::shard::{Identity, ShardId, ShardState, ShardView, StoreId, rows};
-use firn_replica::{Membership, NodeId, wire_enum, wire_struct};
+use firn_replica::{Membership, NodeId};
 use firn_store::backend::{Node, find_namespace, read_error};
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::shards::MoveJob;
+use firn_common::{BoxFuture, Span, SpanMap};
 use firn_engine::options::MAX_KEY_BYTES;
 use firn_engine::{Condition, SeqNo};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, Span, SpanMap, rows};
-use firn_replica::transport::BoxFuture;
+use firn_replica::shard::{ShardId, rows};
 use firn_store::access::{Caller, Right};
 use firn_store::backend::batch::Batch;
 use firn_store::backend::find_namespace;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
-use firn_replica::shard::{ShardId, Span};
+use firn_common::Span;
+use firn_replica::shard::ShardId;
 use firn_store::error::{Error, Result};
 use tokio::time::sleep;
 

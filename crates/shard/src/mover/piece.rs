@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::Span;
 use firn_engine::key::NamespaceId;
 use firn_replica::Outcome;
 use firn_replica::planted::{
     Bug, {self},
 };
-use firn_replica::shard::{Blocker, Piece, ShardId, Span, Step};
+use firn_replica::shard::{Blocker, Piece, ShardId, Step};
 use firn_store::backend::batch::Batch;
 use firn_store::error::{Error, Result};
 use futures_util::future::try_join;

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::wire_struct;
 use firn_engine::batch::{BatchReader, Operation};
 use firn_engine::key::NamespaceId;
 use firn_engine::{SeqNo, WriteBatch};
 use firn_io::fs::Space;
+use firn_replica::Outcome;
 use firn_replica::shard::operations::append;
 use firn_replica::shard::{Causes, Piece, Step, results};
-use firn_replica::{Outcome, wire_struct};
 use firn_store::backend::batch::Batch;
 use firn_store::error::{Error, Result};
 use firn_store::store::system::subkey_namespace_name;

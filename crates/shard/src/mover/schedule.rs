@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::tasks;
 use firn_replica::shard::ShardId;
-use firn_replica::tasks;
 use firn_store::error::Result;
 use tokio::time::{sleep, timeout};
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_replica::shard::{Piece, Span, SpanMap, Step};
-use firn_replica::tasks;
+use firn_common::{Span, SpanMap, tasks};
+use firn_replica::shard::{Piece, Step};
 use firn_store::error::{Error, Result};
 use tokio::time::{sleep, timeout};
 

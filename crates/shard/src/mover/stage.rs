@@ -71,12 +71,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::Span;
 use firn_engine::key::Kind;
 use firn_engine::watch::Step as FeedStep;
 use firn_engine::{Change, Condition, KeptChanges, ScanOptions, SeqNo, Watch, WatchOptions};
 use firn_kv::storage::hash::{self, expiry_of};
 use firn_kv::storage::{Collection, ttl_index, unfinished};
-use firn_replica::shard::{ShardId, Span};
+use firn_replica::shard::ShardId;
 use firn_store::backend::read_error;
 use firn_store::error::{Error, Result};
 

@@ -4,8 +4,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use firn_replica::shard::{ShardId, SpanMap};
-use firn_replica::wire_enum;
+use firn_common::{SpanMap, wire_enum};
+use firn_replica::shard::ShardId;
 
 use crate::catalog::jobs::MoveProgress;
 use crate::mover::stage::Staged;

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use firn_replica::shard::{ShardId, Span};
+use firn_common::Span;
+use firn_replica::shard::ShardId;
 
 /// What the shards have reported for a drain.
 #[derive(Debug, Default)]

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::{Span, SpanMap, wire_enum};
 use firn_engine::{Namespace, SeqNo};
-use firn_replica::shard::{ShardId, Span, SpanMap, Step};
-use firn_replica::{Outcome, wire_enum};
+use firn_replica::Outcome;
+use firn_replica::shard::{ShardId, Step};
 use firn_store::backend::{commit_of, read_error};
 use firn_store::error::{Error, Result};
 

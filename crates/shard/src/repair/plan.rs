@@ -3,8 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use firn_common::{Span, SpanMap};
+use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, Span, SpanMap};
 
 use crate::admin::inventory::{IntentNote, Inventory, PieceNote, Round};
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::shards::ShardCheck;
+use firn_common::BoxFuture;
+use firn_common::tasks::join_all;
 use firn_engine::SeqNo;
 use firn_replica::Outcome;
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, Step};
-use firn_replica::tasks::join_all;
-use firn_replica::transport::BoxFuture;
 use firn_replica::version_gap::VersionGap;
 use firn_store::access::Caller;
 use firn_store::error::{Error, RETRY_LATER_MS, Result};

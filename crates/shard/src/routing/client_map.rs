@@ -4,8 +4,9 @@
 
 use firn_api::shard_map::{OwnedRange, ShardMap};
 use firn_api::text::percent_encode;
+use firn_common::{Span, SpanMap};
 use firn_engine::key::prefix_end;
-use firn_replica::shard::{ShardId, Span, SpanMap};
+use firn_replica::shard::ShardId;
 use firn_store::access::{Caller, Right, Scope};
 use firn_store::backend::{find_namespace, is_system};
 use firn_store::error::Result;

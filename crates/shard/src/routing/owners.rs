@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::{BoxFuture, Span, SpanMap, tasks, wire_struct};
 use firn_engine::Namespace;
+use firn_replica::NodeId;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{NamespaceKind, ShardId, ShardState, ShardView, Span, SpanMap, results};
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
-use firn_replica::{NodeId, wire_struct};
+use firn_replica::shard::{NamespaceKind, ShardId, ShardState, ShardView, results};
 use firn_store::backend::find_namespace;
 use firn_store::backoff::Backoff;
 use firn_store::error::{Error, Result};

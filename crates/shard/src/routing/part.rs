@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::wire::{Reader, Wire};
+use firn_common::wire_struct;
 use firn_engine::batch::{BatchReader, Operation};
 use firn_engine::key::{Kind, NamespaceId};
 use firn_engine::{Condition, Namespace, SeqNo, WriteBatch};
@@ -12,8 +14,6 @@ use firn_io::codec::get_u64;
 use firn_replica::shard::operations::{append, deleted_span};
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{NamespaceKind, ShardId, results};
-use firn_replica::wire::{Reader, Wire};
-use firn_replica::wire_struct;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};
 use firn_store::backend::write::check_condition_count;
 use firn_store::error::{Error, Result};

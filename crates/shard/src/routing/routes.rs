@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use firn_replica::shard::{ShardId, Span, SpanMap};
+use firn_common::{Span, SpanMap};
+use firn_replica::shard::ShardId;
 
 /// The spans that one shard owns, by namespace.
 pub(crate) type OwnedSpans = BTreeMap<String, Vec<Span>>;

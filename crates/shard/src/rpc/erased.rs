@@ -3,8 +3,8 @@
 use std::any::Any;
 
 use firn_api::code::Code;
+use firn_common::wire::Wire;
 use firn_replica::shard::ShardId;
-use firn_replica::wire::Wire;
 use firn_store::error::{Error, Result};
 
 use crate::rpc::message::{Call, encode_request};

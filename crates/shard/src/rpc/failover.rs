@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Mutex;

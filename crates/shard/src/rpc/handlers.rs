@@ -5,8 +5,8 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire::{Reader, Wire};
+use firn_common::BoxFuture;
+use firn_common::wire::{Reader, Wire};
 use firn_store::error::{Error, Result};
 
 use crate::rpc::erased::{AnyCall as _, AnyValue, Properties, downcast};

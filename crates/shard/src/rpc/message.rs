@@ -7,15 +7,15 @@
 //!           | result: the reply, or an error
 //! ```
 //!
-//! Fields have the [encoding](firn_replica::wire) of their types. Calls name a namespace by its name, because its ID
+//! Fields have the [encoding](firn_common::wire) of their types. Calls name a namespace by its name, because its ID
 //! differs between shards. A receiver answers a version or kind that it does not know with an error, without effect.
 
 use std::sync::Arc;
 
+use firn_common::wire::{Reader, Wire};
 use firn_engine::SeqNo;
 use firn_replica::NodeId;
 use firn_replica::shard::ShardId;
-use firn_replica::wire::{Reader, Wire};
 use firn_store::error::Result;
 
 const VERSION: u8 = 1;
@@ -200,7 +200,7 @@ macro_rules! call {
             $($(#[$field_meta])* $field_vis $field: $type,)*
         }
 
-        firn_replica::wire_struct!($name { $($field),* });
+        firn_common::wire_struct!($name { $($field),* });
         $crate::call!(impl $name, $($properties)*);
     };
     (impl $name:ident, kind: $kind:expr, reply: $reply:ty, $($flags:tt)*) => {

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_replica::cancellation::Cancellation;
+use firn_common::BoxFuture;
+use firn_common::cancellation::Cancellation;
 use firn_replica::shard::{ShardId, ShardState};
-use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use tokio::time::{sleep, timeout};
 

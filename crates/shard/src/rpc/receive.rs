@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_engine::SeqNo;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use firn_store::line::RemoteClient;
 

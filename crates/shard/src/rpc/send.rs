@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_replica::cancellation::{self, Cancellation};
+use firn_common::BoxFuture;
+use firn_common::cancellation::{self, Cancellation};
 use firn_replica::shard::{Identity, ShardId};
-use firn_replica::transport::BoxFuture;
 use firn_replica::transport::TransportError;
 use firn_store::backoff::Backoff;
 use firn_store::error::{Error, Result, client_left};

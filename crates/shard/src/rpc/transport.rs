@@ -4,9 +4,10 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_replica::NodeId;
 use firn_replica::shard::{Identity, ShardId};
-use firn_replica::transport::{BoxFuture, TransportError};
+use firn_replica::transport::TransportError;
 
 /// A node of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::tasks::{self, join_all, try_join_all};
+use firn_common::{Span, SpanMap};
 use firn_replica::planted::{
     Bug, {self},
 };
-use firn_replica::shard::{ShardId, Span, SpanMap, TxnId};
-use firn_replica::tasks::{self, join_all, try_join_all};
+use firn_replica::shard::{ShardId, TxnId};
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use tokio::sync::oneshot;

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
+use firn_common::wire::{Reader, Wire};
 use firn_engine::Entry;
 use firn_io::codec::put_bytes;
 use firn_kv::view::collections::require_content;
 use firn_kv::view::content::{Content, get_content};
 use firn_replica::planted::{self, Bug};
 use firn_replica::shard::{Blocker, ShardView};
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire::{Reader, Wire};
 use firn_store::backend::cold::try_read;
 use firn_store::backend::{Consistency, read_error};
 use firn_store::error::{Error, Result};

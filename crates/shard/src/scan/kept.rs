@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::{Span, wire_struct};
 use firn_engine::{ScanOptions, SeqNo};
 use firn_replica::shard::operations::deleted_span;
-use firn_replica::shard::{ShardView, Span, TxnId};
-use firn_replica::wire_struct;
+use firn_replica::shard::{ShardView, TxnId};
 use firn_store::backend::{Consistency, find_namespace, read_error};
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use firn_store::line::Class;

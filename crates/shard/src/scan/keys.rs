@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::http::DOCUMENT_TYPE;
+use firn_common::tasks::try_join_all;
+use firn_common::{BoxFuture, Span, wire_enum, wire_struct};
 use firn_engine::SeqNo;
 use firn_kv::chunk::KeyValue;
 use firn_kv::storage::type_name;
 use firn_kv::view::content::{Content, get_content, has_content};
-use firn_replica::shard::{Blocker, ShardId, Span, TxnId};
-use firn_replica::tasks::try_join_all;
-use firn_replica::transport::BoxFuture;
-use firn_replica::{wire_enum, wire_struct};
+use firn_replica::shard::{Blocker, ShardId, TxnId};
 use firn_store::backend::Consistency;
 use firn_store::backend::cold::{Depth, read_overlapped};
 use firn_store::cost;

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::{Span, wire_struct};
 use firn_engine::Namespace;
 use firn_engine::key::NamespaceId;
+use firn_replica::ReadLevel;
 use firn_replica::node::WriteHold;
 use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::operations::deleted_span;
-use firn_replica::shard::{Intent, ShardState, Span};
-use firn_replica::{ReadLevel, wire_struct};
+use firn_replica::shard::{Intent, ShardState};
 use firn_store::backend::{Consistency, find_namespace};
 use firn_store::error::{Error, RETRY_LATER_MS, Result};
 use firn_store::store::read::SnapshotTime;

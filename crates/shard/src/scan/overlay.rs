@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use firn_common::{Span, SpanMap};
 use firn_engine::batch::Operation;
 use firn_engine::key::{Kind, NamespaceId};
 use firn_kv::view::snapshot_dumper::SnapshotDumper;
 use firn_replica::shard::operations::deleted_span;
-use firn_replica::shard::{ShardState, Span, SpanMap, TxnId};
+use firn_replica::shard::{ShardState, TxnId};
 use firn_store::access::Caller;
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::Result;

@@ -115,7 +115,7 @@ impl ReadPermit {
 #[cfg(test)]
 mod tests {
     use firn_api::code::Code;
-    use firn_replica::cancellation::Cancellation;
+    use firn_common::cancellation::Cancellation;
 
     use super::*;
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::{Span, wire_struct};
 use firn_engine::Namespace;
 use firn_replica::node::WriteHold;
-use firn_replica::shard::{ShardId, ShardView, Span, TxnId};
-use firn_replica::wire_struct;
+use firn_replica::shard::{ShardId, ShardView, TxnId};
 use firn_store::error::Error;
 use firn_store::store::overdue::ReadTime;
 use firn_store::store::read::SnapshotTime;

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::{Span, SpanMap, wire_struct};
 use firn_engine::{Db, Namespace, Snapshot};
-use firn_replica::shard::{Span, SpanMap, TxnId};
-use firn_replica::wire_struct;
+use firn_replica::shard::TxnId;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
 use firn_store::line::Class;

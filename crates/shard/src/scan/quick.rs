@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::wire::{Reader, Wire};
 use firn_engine::{Db, Entry, Namespace, SeqNo, Snapshot};
 use firn_io::codec::put_bytes;
 use firn_kv::view::collections::require_content;
 use firn_kv::view::content::{Content, get_content};
 use firn_replica::shard::{ShardId, ShardState};
-use firn_replica::wire::{Reader, Wire};
 use firn_store::backend::Consistency;
 use firn_store::cost;
 use firn_store::error::Result;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::{BoxFuture, Span};
 use firn_engine::Namespace;
 use firn_kv::chunk::{Demand, EntryChunk};
 use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::Detail;
 use firn_replica::planted::{self, Bug};
-use firn_replica::shard::{ShardId, ShardState, Span};
-use firn_replica::transport::BoxFuture;
+use firn_replica::shard::{ShardId, ShardState};
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
 use firn_store::store::read::CollectionSnapshot;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use firn_common::wire::{Reader, Wire};
+use firn_common::{Span, wire_struct};
 use firn_engine::ScanOptions;
 use firn_io::lead::Lead;
 use firn_kv::chunk::{Demand, EntryChunk};
@@ -9,9 +11,7 @@ use firn_kv::object::part::NextPart;
 use firn_kv::storage::segments::is_segmented;
 use firn_kv::storage::type_name;
 use firn_kv::view::collections::{Detail, TypedValues};
-use firn_replica::shard::{Span, TxnId};
-use firn_replica::wire::{Reader, Wire};
-use firn_replica::wire_struct;
+use firn_replica::shard::TxnId;
 use firn_store::access::Caller;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::tasks::try_join_all;
+use firn_common::{BoxFuture, Span, SpanMap};
 use firn_engine::{ScanOptions, SeqNo};
 use firn_kv::chunk::EntryChunk;
 use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::{Detail, TypedValues};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, Span, SpanMap, StoreId};
-use firn_replica::tasks::try_join_all;
-use firn_replica::transport::BoxFuture;
+use firn_replica::shard::{ShardId, StoreId};
 use firn_store::access::Caller;
 use firn_store::backend::{Consistency, ScopedNamespace};
 use firn_store::error::{Error, Result};

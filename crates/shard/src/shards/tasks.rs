@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::task_report::TaskEvent;
+use firn_common::{BoxFuture, tasks};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::task_report::TaskEvent;
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::Result;
 use tokio::time::{sleep, timeout};
 

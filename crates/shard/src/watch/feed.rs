@@ -13,10 +13,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::{Span, tasks};
 use firn_engine::Change;
+use firn_replica::shard::ShardId;
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, Span};
-use firn_replica::tasks;
 use firn_store::error::{Error, Result};
 use firn_store::permit::Permit;
 use firn_store::watch::client::WatchClient;

@@ -4,8 +4,8 @@
 //! current positions, provided that the owners' changefeeds show no move and no drop between the snapshot and now.
 
 use firn_api::code::Code;
-use firn_replica::shard::{ShardId, Span};
-use firn_replica::transport::BoxFuture;
+use firn_common::{BoxFuture, Span};
+use firn_replica::shard::ShardId;
 use firn_store::error::{Error, Result};
 use firn_store::permit::Permit;
 

@@ -11,11 +11,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use firn_common::tasks::try_join_all;
+use firn_common::{BoxFuture, wire_struct};
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, rows};
-use firn_replica::tasks::try_join_all;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire_struct;
 use firn_store::error::{Error, RETRY_SOON_MS, Result};
 
 use crate::members::list::{Phase, ShardInfo, serving};

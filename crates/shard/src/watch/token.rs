@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 
 use firn_api::code::Code;
 use firn_api::text::{base64url_decode, base64url_encode};
+use firn_common::wire::Wire;
+use firn_common::{Span, wire_struct};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{ShardId, Span, StoreId, TxnId};
-use firn_replica::wire::Wire;
-use firn_replica::wire_struct;
+use firn_replica::shard::{ShardId, StoreId, TxnId};
 use firn_store::error::{Error, Result};
 use xxhash_rust::xxh3::xxh3_64;
 

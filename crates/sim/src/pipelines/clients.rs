@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use firn_common::cancellation::Cancellation;
 use firn_io::rng::{Rng, SeededEntropy};
-use firn_replica::cancellation::Cancellation;
 use firn_resp::Frontend;
 use firn_resp::connection::Accepted;
 use firn_resp::host::NoTelemetry;

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use firn_common::tasks::join_all;
 use firn_io::rng::Rng;
-use firn_replica::tasks::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 

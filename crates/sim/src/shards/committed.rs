@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use firn_common::{Span, SpanMap};
 use firn_engine::key::NamespaceId;
 use firn_engine::watch::{Step as WatchStep, WatchBatch};
 use firn_engine::{Change, Db, SeqNo, WatchOptions};
 use firn_replica::Node;
 use firn_replica::shard::rows::{self, StepRow};
-use firn_replica::shard::{NamespaceKind, ShardId, ShardState, Span, SpanMap};
+use firn_replica::shard::{NamespaceKind, ShardId, ShardState};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 

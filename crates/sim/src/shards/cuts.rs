@@ -8,13 +8,14 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
+use firn_common::wire::Wire;
+use firn_common::{Span, SpanMap};
 use firn_engine::SeqNo;
 use firn_engine::key::NamespaceId;
 use firn_io::rng::Rng;
 use firn_replica::shard::cut::{Log, LogRecord, cut};
 use firn_replica::shard::types::CATALOG_SHARD;
-use firn_replica::shard::{Intent, PieceState, Record, ShardId, Span, SpanMap, rows};
-use firn_replica::wire::Wire;
+use firn_replica::shard::{Intent, PieceState, Record, ShardId, rows};
 
 use crate::shards::accounts;
 use crate::shards::committed::{Batch, ClusterLog, Committed, Effect, check_ranges};

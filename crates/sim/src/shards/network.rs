@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_io::rng::Rng;
 use firn_replica::NodeId;
 use firn_replica::sim_control::SimProcess;
-use firn_replica::transport::{BoxFuture, TransportError};
+use firn_replica::transport::TransportError;
 use firn_service::shard::{Identity, ShardPeer, ShardTransport};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};

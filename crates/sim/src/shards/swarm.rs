@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use firn_common::wire::Wire;
 use firn_io::fs::mem::CrashMode;
 use firn_io::rng::Rng;
-use firn_replica::wire::Wire;
 use firn_replica::{NodeId, Timing};
 use firn_service::Service;
 use firn_service::range::Range;

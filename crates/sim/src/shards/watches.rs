@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::Span;
 use firn_engine::Change;
 use firn_io::rng::Rng;
-use firn_replica::shard::{ShardId, Span};
+use firn_replica::shard::ShardId;
 use firn_service::Service;
 use firn_service::error::Result as ServiceResult;
 use firn_service::request::watch::{ChangeRef, Sink, WatchQuery};

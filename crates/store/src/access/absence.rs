@@ -7,7 +7,7 @@ use std::fmt::Debug;
 use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use parking_lot::Mutex;
 
 /// The longest wait for a leader before a request that must also work without one. It covers a new connection and an

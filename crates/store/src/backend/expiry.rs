@@ -7,12 +7,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use firn_common::BoxFuture;
 use firn_engine::{ExpiryHold, WriteBatch};
 use firn_replica::Write;
 use firn_replica::planted::{
     Bug, {self},
 };
-use firn_replica::transport::BoxFuture;
 use tokio::time::timeout;
 
 use super::Backend;

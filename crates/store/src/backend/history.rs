@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use firn_common::Span;
 use firn_engine::watch::Step;
 use firn_engine::{Change, Db, SeqNo, Watch, WatchBatch, WatchOptions};
 use firn_io::nowait::allow_waiting;
 use firn_replica::shard::rows::{self, StepRow};
-use firn_replica::shard::{PieceState, ShardId, Span};
+use firn_replica::shard::{PieceState, ShardId};
 
 /// A search reads at most this many batches, because its transaction holds latches meanwhile.
 const MAX_BATCHES: usize = 1_000_000;

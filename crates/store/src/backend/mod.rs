@@ -30,6 +30,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::wire::{Reader, Wire};
 use firn_engine::{
     Commit, DEFAULT_NAMESPACE, Db, Entry, EntryPart, ExpiryHold, Namespace, Scan, ScanOptions,
     SelectPart, SeqNo,
@@ -38,8 +40,6 @@ use firn_io::lead::Lead;
 use firn_replica::index_marks::Coverage;
 use firn_replica::node::{CallHandler, WriteGate, WriteHold};
 use firn_replica::shard::{Fence, ShardView};
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire::{Reader, Wire};
 use firn_replica::{Error as ReplicaError, NodeId, Outcome, ReadLevel, Replicator, Write, Written};
 
 use crate::access::{Right, Scope};

@@ -2,10 +2,10 @@
 //! server, on return.
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_engine::options::MAX_NAMESPACE_BYTES;
 use firn_engine::{DEFAULT_NAMESPACE, Db, Error as EngineError};
 use firn_io::work::waiting;
-use firn_replica::transport::BoxFuture;
 use firn_replica::{Error as ReplicaError, Outcome, Write};
 use tokio::runtime::Handle;
 

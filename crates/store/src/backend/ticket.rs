@@ -1,9 +1,9 @@
 //! Handles to writes in flight.
 
+use firn_common::cancellation::Cancellation;
+use firn_common::tasks;
 use firn_engine::Commit;
 use firn_io::work::waiting;
-use firn_replica::cancellation::Cancellation;
-use firn_replica::tasks;
 use tokio::sync::oneshot;
 
 use crate::error::{Result, unacknowledged};

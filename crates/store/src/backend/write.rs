@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::Span;
 use firn_engine::{Commit, Db, Durability, SeqNo, WriteOptions};
 use firn_io::nowait::{self, NoWait};
 use firn_replica::command::MAX_REQUIREMENTS;
 use firn_replica::index_marks::Coverage;
-use firn_replica::shard::{Blocker, Span};
+use firn_replica::shard::Blocker;
 use firn_replica::{DiskHealth, Write, full_disk};
 use parking_lot::{RwLock, RwLockReadGuard};
 

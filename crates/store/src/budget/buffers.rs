@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 

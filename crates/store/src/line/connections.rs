@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::os::fd::RawFd;
 use std::time::Duration;
 
-use firn_replica::cancellation::Cancellation;
+use firn_common::cancellation::Cancellation;
 use tokio::time::Instant;
 
 use super::lane::Id;

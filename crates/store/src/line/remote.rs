@@ -1,8 +1,8 @@
 //! Sends the user and the deadline of a request to another node, so that its admission queues can apply them.
 
-use firn_replica::cancellation::Cancellation;
-use firn_replica::wire::{Reader, Wire as _};
-use firn_replica::wire_struct;
+use firn_common::cancellation::Cancellation;
+use firn_common::wire::{Reader, Wire as _};
+use firn_common::wire_struct;
 use tokio::time::Instant;
 
 use super::request::{deadline_after, record_user};

@@ -4,8 +4,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::cancellation::Cancellation;
 use firn_io::hangup::{LastHeard, last_heard};
-use firn_replica::cancellation::Cancellation;
 use tokio::time::{Instant, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -138,7 +138,7 @@ impl Drop for Slot {
 #[cfg(test)]
 mod tests {
     use firn_api::code::Code;
-    use firn_replica::cancellation::Cancellation;
+    use firn_common::cancellation::Cancellation;
     use tokio::time::{sleep, timeout};
 
     use super::*;

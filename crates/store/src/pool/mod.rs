@@ -15,13 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::task_report::TaskReporter;
+use firn_common::{BoxFuture, tasks};
 use firn_io::exec::{Executor, Priority};
 use firn_io::nowait::NoWait;
 use firn_io::read_gate::ReadGate;
 use firn_io::work::{self, Limit};
-use firn_replica::task_report::TaskReporter;
-use firn_replica::tasks;
-use firn_replica::transport::BoxFuture;
 use queue::{AnyValue, AnyWork, Queue};
 pub use queue::{QueueStats, has_used_slice};
 use tokio::sync::watch;

@@ -1,10 +1,10 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Barrier, mpsc};
 
+use firn_common::cancellation::Cancellation;
 use firn_io::exec::Job;
 use firn_io::nowait;
 use firn_io::work::waiting;
-use firn_replica::cancellation::Cancellation;
 
 use super::*;
 use crate::cost;

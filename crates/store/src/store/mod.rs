@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::limits::Limits;
+use firn_common::task_report::TaskReporter;
 use firn_engine::{Db, Durability};
 use firn_io::clock::Clock;
 use firn_io::exec::Executor;
@@ -37,7 +38,6 @@ use firn_io::lead::Lead;
 use firn_io::read_gate::ReadGate;
 use firn_io::rng::Entropy;
 use firn_replica::index_marks::Coverage;
-use firn_replica::task_report::TaskReporter;
 
 use crate::access::{Access, DEFAULT_USER, Settings};
 use crate::agreement::{ACCESS_CONTROL, NodeSettings, PASSWORD_FILE, USERS_FILE};

@@ -17,9 +17,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::cancellation::shielded;
 use firn_engine::{ReadSet, SeqNo};
-use firn_replica::cancellation::shielded;
-use firn_replica::transport::BoxFuture;
 use tokio::time::{sleep, timeout};
 
 use crate::backend::batch::Batch;

@@ -2,11 +2,11 @@
 
 use std::ops::Bound;
 
+use firn_common::BoxFuture;
 use firn_engine::{
     Db, Entry, EntryPart, FrozenTime, Namespace, PinnedTime, Scan, ScanOptions, SelectPart, SeqNo,
     Snapshot,
 };
-use firn_replica::transport::BoxFuture;
 
 use crate::access::Right;
 use crate::backend::{Consistency, ScopedNamespace, find_namespace, read_error};

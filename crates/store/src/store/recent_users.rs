@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use tokio::time::{sleep, timeout};
 
 use crate::access::Caller;

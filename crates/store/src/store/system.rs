@@ -1,9 +1,9 @@
 //! System namespaces, which clients cannot see, and the store's format version.
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_engine::{Condition, Durability, Entry};
 use firn_io::nowait::allow_waiting;
-use firn_replica::transport::BoxFuture;
 
 use crate::access::Scope;
 use crate::backend::batch::Batch;

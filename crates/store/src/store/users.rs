@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_engine::{Entry, ScanOptions};
-use firn_replica::transport::BoxFuture;
 
 use crate::access::caller::UsersStamp;
 use crate::access::credential::{MARKER_PREFIX, Markers};

@@ -10,11 +10,11 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::cancellation::{self, Cancellation, shielded};
+use firn_common::task_report::TaskEvent;
 use firn_engine::watch::Step as WatchStep;
 use firn_engine::{Change, Durability, Watch, WatchOptions};
 use firn_io::clock::Clock;
-use firn_replica::cancellation::{self, Cancellation, shielded};
-use firn_replica::task_report::TaskEvent;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;

@@ -6,8 +6,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::cancellation::Cancellation;
 use firn_engine::{Durability, ExpiryHold};
-use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{self, Bug};
 use tokio::time::{sleep, timeout};
 

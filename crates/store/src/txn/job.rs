@@ -2,8 +2,8 @@
 
 use std::any::Any;
 
+use firn_common::cancellation::Cancellation;
 use firn_engine::{Commit, Durability, SeqNo};
-use firn_replica::cancellation::Cancellation;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use firn_common::Span;
 use firn_engine::key::NamespaceId;
 use firn_engine::{Db, ReadSet, SeqNo, Snapshot};
 use firn_replica::planted::{
     Bug, {self},
 };
-use firn_replica::shard::Span;
 
 use crate::range::EntryRef;
 

@@ -2,7 +2,7 @@
 //! conclude that nothing is being written.
 
 use firn_api::code::Code;
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 
 use crate::backend::{Backend, Consistency};
 use crate::error::{Error, RETRY_LATER_MS, Result};

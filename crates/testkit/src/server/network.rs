@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_io::Env;
 use firn_peer::ShardHandler;
 use firn_replica::shard::types::{Identity, ShardId};
-use firn_replica::transport::{BoxFuture, Class, Peer, Transport, TransportError};
+use firn_replica::transport::{Class, Peer, Transport, TransportError};
 use firn_replica::{Node, NodeId};
 use firn_server::cluster::network::TcpNetworkBuilder;
 use firn_server::cluster::{Network, NetworkBuilder, identity};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use firn_common::cancellation::Cancellation;
 use firn_io::work::waiting;
-use firn_replica::cancellation::Cancellation;
 use firn_service::line::{Class, record_user, user_id};
 use firn_service::pool::{Pool, WorkKind};
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, oneshot};

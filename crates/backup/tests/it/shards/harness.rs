@@ -18,6 +18,8 @@ use firn_backup::shard_restore::{
 use firn_backup::shipper::{Backlog, Settings, Shipper, Store};
 use firn_backup::storage::dir::Directory;
 use firn_backup::{Error, Repository, Result};
+use firn_common::wire::Wire;
+use firn_common::{Span, SpanMap};
 use firn_engine::batch::BatchReader;
 use firn_engine::state_machine::apply::Change;
 use firn_engine::types::NamespaceId;
@@ -27,10 +29,7 @@ use firn_io::clock::{Clock as _, ManualClock};
 use firn_io::fs::mem::MemFs;
 use firn_replica::shard::intent::TxnInfo;
 use firn_replica::shard::rows::{self, SelfRow, StepRow};
-use firn_replica::shard::{
-    Identity, Piece, PieceState, Record, ShardId, ShardState, Span, SpanMap, TxnId,
-};
-use firn_replica::wire::Wire;
+use firn_replica::shard::{Identity, Piece, PieceState, Record, ShardId, ShardState, TxnId};
 use parking_lot::Mutex;
 
 use crate::harness::{STANDALONE, START_MS, env, limiter, options, settings, version};

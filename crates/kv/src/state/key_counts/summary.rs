@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use firn_common::wire_struct;
 use firn_engine::key_sample::StoredEntries;
 use firn_engine::{Db, Namespace, Result};
-use firn_replica::wire_struct;
 use parking_lot::{Condvar, Mutex};
 
 use super::{KeyCounts, MIN_INCREMENTAL_KEYS, Tally};

@@ -6,12 +6,12 @@ mod work;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::BoxFuture;
 use firn_engine::{Db, Namespace, Options, ScanOptions, WriteBatch, WriteOptions};
 use firn_io::Env;
 use firn_io::clock::ManualClock;
 use firn_kv::Kv;
 use firn_kv::storage::pointers;
-use firn_replica::transport::BoxFuture;
 use firn_store::Store;
 use firn_store::error::Result;
 use firn_store::testing::{START_MS, database};

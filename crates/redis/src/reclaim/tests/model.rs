@@ -3,11 +3,11 @@
 //!
 //! Besides the rounds of the reclaimer, former leaders judge old snapshots, and their batches arrive late and twice.
 
+use firn_common::Span;
 use firn_engine::Durability;
 use firn_io::rng::Rng;
 use firn_kv::storage::ttl_index;
 use firn_kv::storage::view::{View, is_written};
-use firn_replica::shard::Span;
 use firn_store::backend::batch::Batch;
 
 use super::{Fixture, SUBKEYS};

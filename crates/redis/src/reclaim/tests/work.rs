@@ -1,8 +1,8 @@
 //! What the reclaimer reads and writes, and when.
 
+use firn_common::Span;
 use firn_engine::Durability;
 use firn_kv::storage::view::{View, is_written};
-use firn_replica::shard::Span;
 use firn_store::backend::history::may_have_written;
 use firn_store::testing::START_MS;
 

@@ -5,12 +5,12 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::Span;
+use firn_common::wire::Reader;
 use firn_engine::key::NamespaceId;
 use firn_engine::{Condition, Durability, Namespace, Scan, ScanOptions, SeqNo};
 use firn_kv::storage::view::is_written;
 use firn_replica::index_marks::{Mark, QUEUE, version_of_row};
-use firn_replica::shard::Span;
-use firn_replica::wire::Reader;
 use firn_search::stored::{State, Stored, Writer};
 use firn_search::{Error as SearchError, Schema};
 use firn_store::backend::batch::Batch;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use firn_common::wire::Wire;
 use firn_engine::key::NamespaceId;
 use firn_engine::{Namespace, ScanOptions};
 use firn_replica::index_marks::{COVERAGE, Coverage, LEGACY_ROWS, MARK, QUEUE};
-use firn_replica::wire::Wire;
 use firn_store::backend::batch::Batch;
 use firn_store::error::Result;
 

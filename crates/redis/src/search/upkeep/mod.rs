@@ -16,10 +16,10 @@ mod round;
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::SpanMap;
 use firn_engine::{Durability, ScanOptions, SeqNo, formats};
 use firn_kv::storage::view::{View, is_written};
 use firn_replica::index_marks::{ENTRIES, LEGACY_ROWS, MARK, QUEUE};
-use firn_replica::shard::SpanMap;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::Batch;
 use firn_store::error::Result;

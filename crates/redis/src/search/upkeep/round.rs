@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::wire::Wire;
 use firn_engine::{Durability, Namespace, SeqNo};
 use firn_kv::storage::view::{View, is_written, unchanged};
 use firn_replica::index_marks::{COVERAGE, Coverage};
-use firn_replica::wire::Wire;
 use firn_store::backend::batch::Batch;
 use firn_store::backend::{ScopedNamespace, find_namespace};
 use firn_store::error::{Error, Result};

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use firn_common::{Span, SpanMap};
 use firn_engine::Result;
 use firn_engine::key::NamespaceId;
 
@@ -9,7 +10,6 @@ use super::{Draft, ShardApplier, StepWrite};
 use crate::outcome::Outcome;
 use crate::shard::operations::delete_span;
 use crate::shard::rows;
-use crate::shard::span::{Span, SpanMap};
 use crate::shard::state::{NamespaceKind, ShardState};
 use crate::shard::step::Step;
 use crate::shard::types::CatalogVersion;

@@ -9,8 +9,8 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use firn_api::status::MemberState;
+use firn_common::tasks::join_all;
 use firn_replica::Replicator;
-use firn_replica::tasks::join_all;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use firn_backup::records;
 use firn_cluster::{ClusterId, Roster};
-use firn_replica::{Replicator, tasks};
+use firn_common::tasks;
+use firn_replica::Replicator;
 use firn_service::Core;
 
 use crate::cluster::{Cluster, facts};

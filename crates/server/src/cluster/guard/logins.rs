@@ -10,8 +10,8 @@
 use std::collections::BTreeSet;
 
 use firn_api::status::MemberState;
+use firn_common::tasks;
 use firn_replica::Replicator;
-use firn_replica::tasks;
 use firn_service::Core;
 use firn_service::agreement::{ACCESS_CONTROL, LOGIN_SETTINGS, NodeSettings};
 

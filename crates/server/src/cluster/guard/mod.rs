@@ -28,7 +28,8 @@ use std::sync::{Arc, OnceLock};
 use firn_cluster::evidence::{Caller, Successor};
 use firn_cluster::progress::{Progress, Voting};
 use firn_cluster::{ClusterId, Decision, Evidence, Settings, State, StateFile, decide};
-use firn_replica::{Node, Replicator, tasks};
+use firn_common::tasks;
+use firn_replica::{Node, Replicator};
 use firn_service::restrictions::{Restriction, Restrictions};
 use parking_lot::Mutex;
 

@@ -10,7 +10,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use firn_cluster::evidence::FORMER_SEED;
-use firn_replica::tasks::join_all;
+use firn_common::tasks::join_all;
 use firn_replica::transport::Peer;
 use firn_replica::{Member, NodeId, Replicator};
 use tokio::time::{sleep, timeout};

@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use firn_cluster::NEVER;
-use firn_replica::tasks;
+use firn_common::tasks;
 use firn_replica::{NodeId, Replicator, Role};
 use firn_service::Core;
 use tokio::time::{Instant, sleep, timeout};

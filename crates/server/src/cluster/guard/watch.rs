@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use firn_cluster::progress::{Progress, Sighting};
 use firn_cluster::{FIRST_NODE, Fence};
-use firn_replica::tasks::{self, join_all};
+use firn_common::tasks::{self, join_all};
 use firn_replica::transport::Peer;
 use firn_replica::{LogId, Node, NodeId, Replicator};
 use firn_service::Core;

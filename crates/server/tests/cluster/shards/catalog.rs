@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_api::shards::{Candidate, ShardStatus};
+use firn_common::Span;
 use firn_engine::key::NamespaceId;
 use firn_engine::{ScanOptions, SeqNo, WriteBatch};
 use firn_replica::shard::rows::CATALOG_NAMESPACE;
-use firn_replica::shard::{Causes, Piece, Span, Step};
+use firn_replica::shard::{Causes, Piece, Step};
 use firn_replica::{Outcome, Replicator, Write};
 use firn_service::access::{Role, User};
 use firn_service::error::Error;

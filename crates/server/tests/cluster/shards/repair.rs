@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use firn_common::Span;
 use firn_engine::{SeqNo, WriteBatch};
 use firn_replica::shard::intent::TxnInfo;
-use firn_replica::shard::{Causes, Piece, ShardId, Span, Step, TxnId};
+use firn_replica::shard::{Causes, Piece, ShardId, Step, TxnId};
 use firn_replica::{Outcome, Replicator, Write};
 use firn_server::config::Config;
 use firn_testkit::resp::bulk;

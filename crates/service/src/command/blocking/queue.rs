@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use firn_replica::shard::{ShardId, Span};
-use firn_replica::tasks;
+use firn_common::{Span, tasks};
+use firn_replica::shard::ShardId;
 use firn_shard::watch::changes::{ChangesCall, Event, Filter, Mode};
 use firn_store::backoff::Backoff;
 use firn_store::range::successor;

@@ -15,12 +15,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::tasks::try_join_all;
+use firn_common::{BoxFuture, Span, wire_struct};
 use firn_engine::{ReadSet, SeqNo};
 use firn_redis::Watched;
-use firn_replica::shard::{ShardId, ShardView, Span};
-use firn_replica::tasks::try_join_all;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire_struct;
+use firn_replica::shard::{ShardId, ShardView};
 use firn_shard::commit::ranges::{ScannedRange, ScannedRanges};
 use firn_shard::routing::owners::Retry;
 use firn_shard::rpc::message::{Serve, call, kind};

@@ -6,12 +6,13 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use firn_common::Span;
 use firn_engine::{SelectPart, SeqNo};
 use firn_kv::chunk::Demand;
 use firn_kv::storage::Collection;
 use firn_kv::txn::shard_reads::{KeyScan, Page, span_of_prefix};
 use firn_redis::context::{self, KeyEntry, KeyPart};
-use firn_replica::shard::{ShardId, Span};
+use firn_replica::shard::ShardId;
 use firn_shard::commit::owner::{Stored, SubkeysCall};
 use firn_store::backend::ScopedNamespace;
 use firn_store::expiry::Expiry;

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::Span;
+use firn_common::tasks::{self, try_join_all};
 use firn_engine::{ScanOptions, SelectPart};
 use firn_io::work::waiting;
 use firn_kv::chunk::{Demand, EntryChunk};
@@ -15,8 +17,7 @@ use firn_kv::txn::shard_reads::{KeyScan, Page, ShardReads};
 use firn_kv::view::collections::Detail;
 use firn_redis::context::KeyPart;
 use firn_redis::error::{CommandError, CommandResult, Fenced};
-use firn_replica::shard::{ShardId, Span};
-use firn_replica::tasks::{self, try_join_all};
+use firn_replica::shard::ShardId;
 use firn_shard::commit::owner::{ChunkCall, EntriesCall, LeaveCall, first_entries};
 use firn_shard::commit::ranges::{BeginScanCall, ScanLog};
 use firn_shard::rpc::link::ClockReading;

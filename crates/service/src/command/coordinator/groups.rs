@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 use std::hash::BuildHasher as _;
 use std::sync::{Arc, Weak};
 
+use firn_common::cancellation::Cancellation;
+use firn_common::tasks;
 use firn_redis::context::wait::Unblock;
 use firn_redis::execute::detached::Coordinated;
 use firn_redis::{CommandRequest, CommandResponse, database_name};
-use firn_replica::cancellation::Cancellation;
-use firn_replica::tasks;
 use firn_shard::commit::two_phase::has_left;
 use firn_store::access::Caller;
 use firn_store::error::unacknowledged;

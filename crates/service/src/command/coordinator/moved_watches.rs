@@ -23,12 +23,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use firn_common::{BoxFuture, wire_enum};
 use firn_engine::key::NamespaceId;
 use firn_engine::{ReadSet, SeqNo};
 use firn_redis::Watched;
 use firn_replica::shard::{ShardId, ShardView, rows};
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire_enum;
 use firn_shard::routing::owners::Retry;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::backend::history::moves_unless_written;
@@ -209,7 +208,7 @@ impl Coordinator {
 
 #[cfg(test)]
 mod tests {
-    use firn_replica::wire::Wire;
+    use firn_common::wire::Wire;
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Weak;
 
+use firn_common::cancellation::Cancellation;
 use firn_redis::CommandResponse;
 use firn_redis::error::CommandError;
 use firn_redis::execute::detached::Coordinated;
-use firn_replica::cancellation::Cancellation;
 use firn_replica::shard::ShardId;
 use tokio::sync::oneshot;
 

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::cancellation::Cancellation;
+use firn_common::tasks::{self, try_join_all};
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, Fenced};
 use firn_redis::execute::detached::{Attempted, Coordinated, Unvalidated};
 use firn_redis::spec::ExecMode;
 use firn_redis::{CommandResponse, database_name};
-use firn_replica::cancellation::Cancellation;
 use firn_replica::planted::{
     Bug, {self},
 };
 use firn_replica::shard::{NamespaceKind, ShardId, results};
-use firn_replica::tasks::{self, try_join_all};
 use firn_shard::commit::owner::{QUEUE_WAIT, ValidateCall};
 use firn_shard::commit::ranges::ScannedRanges;
 use firn_shard::commit::two_phase::{CommitTry, has_left};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_engine::{Db, SeqNo};
 use firn_redis::request::{AttemptResult, CommandRequest, Delivery};
 use firn_redis::wire;
 use firn_replica::node::{CallHandler, WriteGate, WriteHold};
 use firn_replica::shard::{Fence, ShardView};
-use firn_replica::transport::BoxFuture;
 use firn_replica::{
     Error, LogId, MemberChange, Membership, NodeId, Outcome, ReadLevel, ReadPoint, Replicator,
     Result, Role, Status, Write, Written,

@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::cancellation::shielded;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::execute::local::Origin;
 use firn_redis::request::{AttemptResult, CommandRequest, CommandResponse, Delivery, Form};
 use firn_redis::{Redis, wire};
-use firn_replica::cancellation::shielded;
 use firn_replica::receipts::SETTLE_LIMIT;
-use firn_replica::transport::BoxFuture;
 use firn_store::Store;
 use firn_store::access::Caller;
 use firn_store::backend::Node;

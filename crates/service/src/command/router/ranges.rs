@@ -1,5 +1,6 @@
 //! `KEYS`, `SCAN`, `FIRN.RANGE` and `FIRN.PREFIX` over shards. Each reply is from one instant.
 
+use firn_common::Span;
 use firn_redis::Context;
 use firn_redis::commands::firn::{parse_page, write_entries};
 use firn_redis::commands::keys::scan_bounds;
@@ -8,7 +9,6 @@ use firn_redis::context::max_request;
 use firn_redis::error::{CommandError, CommandResult, command_error_with};
 use firn_redis::syntax::args::Args;
 use firn_redis::syntax::glob::{Matcher, literal_prefix};
-use firn_replica::shard::Span;
 use firn_store::access::Caller;
 use firn_store::error::Result;
 use firn_store::pool::WorkKind;

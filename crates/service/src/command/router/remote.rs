@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::wire::{Reader, Wire};
+use firn_common::wire_struct;
 use firn_engine::SeqNo;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, Fenced, FencedBy};
@@ -21,8 +23,6 @@ use firn_replica::planted::{
 };
 use firn_replica::receipts::SETTLE_LIMIT;
 use firn_replica::shard::{Blocker, ShardId};
-use firn_replica::wire::{Reader, Wire};
-use firn_replica::wire_struct;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::access::Caller;
 use firn_store::backoff::Backoff;

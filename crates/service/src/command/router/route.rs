@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::cancellation::{self, shielded};
 use firn_engine::formats;
 use firn_kv::batch::KvBatch;
 use firn_redis::context::wait::Unblock;
@@ -11,7 +12,6 @@ use firn_redis::error::{CommandError, FencedBy};
 use firn_redis::spec::facts::Spread;
 use firn_redis::syntax::args::Args;
 use firn_redis::{CommandRequest, CommandResponse, DataCommand, Form, database_name};
-use firn_replica::cancellation::{self, shielded};
 use firn_replica::shard::types::CATALOG_SHARD;
 use firn_replica::shard::{ShardId, ShardState, results, rows};
 use firn_shard::members::list::unavailable;

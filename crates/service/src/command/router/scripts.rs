@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use firn_common::tasks::join_all;
+use firn_common::wire_enum;
 use firn_redis::import::batch;
 use firn_redis::reply::ReplyBuffer;
 use firn_redis::state::script_registry::{Kind, ScriptId};
 use firn_redis::syntax::args::{ArgBuffer, Args};
 use firn_redis::table::COMMANDS;
 use firn_redis::{CommandList, CommandRequest, CommandResponse, DataCommand, Form};
-use firn_replica::tasks::join_all;
-use firn_replica::wire_enum;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_store::error::{Error, Result};
 use tokio::time::timeout;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::BoxFuture;
+use firn_common::tasks::try_join_all;
 use firn_redis::Redis;
 use firn_redis::search::{Answer, Outcome, Phase, Source, Task, Unfinished};
-use firn_replica::tasks::try_join_all;
-use firn_replica::transport::BoxFuture;
 use firn_shard::routing::owners::Retry;
 use firn_shard::rpc::message::{Serve, call, kind};
 use firn_shard::scan::query::{OnDeadline, PinnedKeys, Query, QueryScope};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_engine::Durability;
 use firn_kv::batch::KvBatch;
 use firn_redis::request::CommandRequest;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use firn_store::idempotency::ResultSlot;
 

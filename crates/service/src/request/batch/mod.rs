@@ -21,10 +21,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_engine::{Durability, formats};
 pub use firn_kv::batch::{Action, Found, KvBatch, Op};
 use firn_replica::shard::results;
-use firn_replica::transport::BoxFuture;
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result};
 use firn_store::idempotency::{IdempotencyKey, ResultSlot, StoredResult, explain_full_disk};

@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::cancellation::run_detached;
 use firn_engine::Durability;
 use firn_kv::batch::{Action, Condition, KvBatch, Op};
 use firn_kv::event::Event;
-use firn_replica::cancellation::run_detached;
-use firn_replica::transport::BoxFuture;
 use firn_store::Store;
 use firn_store::backend::ScopedNamespace;
 use firn_store::backend::batch::{Batch, OPERATION_BYTES};

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::cancellation::shielded;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::request::drop_steps::{is_too_large, next_step};
 use firn_redis::request::multi::CommandList;
 use firn_redis::request::{CommandRequest, CommandResponse};
-use firn_replica::cancellation::shielded;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::Error;
 
 use crate::service::Service;

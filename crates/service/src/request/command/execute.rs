@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::cancellation::shielded;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::request::drop_steps::position_of_drop;
 use firn_redis::request::{Blocked, Blocking, CommandRequest, CommandResponse};
-use firn_replica::cancellation::shielded;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::Error;
 use firn_store::store::recent_users::OTHER_USERS;
 use tokio::time::{Instant, sleep};

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_engine::types::NamespaceId;
 use firn_engine::{Error as EngineError, ScanOptions};
 use firn_kv::storage::ttl_index;
 use firn_redis::import;
-use firn_replica::transport::BoxFuture;
 use firn_store::access::{Caller, USERS};
 use firn_store::dedup::REPLY_NAMESPACE;
 use firn_store::error::{Error, Result};

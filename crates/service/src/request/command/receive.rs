@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::{BoxFuture, tasks};
 use firn_redis::context::wait::Unblock;
 use firn_redis::execute::local::Origin;
 use firn_redis::pubsub::message::RELAYED;
 use firn_redis::request::{AttemptResult, CommandResponse};
 use firn_redis::wire::{self, Header};
+use firn_replica::Write;
 use firn_replica::planted::{self, Bug};
-use firn_replica::transport::BoxFuture;
-use firn_replica::{Write, tasks};
 use firn_shard::rpc::message::UPGRADE_FOR_SHARDS;
 use firn_store::access::Caller;
 use firn_store::dedup::RequestId;

@@ -1,7 +1,7 @@
 //! Runs the commands by which the [reclaimer](firn_redis::reclaim) deletes expired hash fields.
 
+use firn_common::BoxFuture;
 use firn_redis::reclaim::RunCommands;
-use firn_replica::transport::BoxFuture;
 use firn_store::access::Caller;
 use firn_store::error::Result;
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use firn_common::BoxFuture;
 use firn_redis::error::CommandError;
 use firn_redis::syntax::args::ArgBuffer;
 use firn_redis::table::COMMANDS;
 use firn_redis::{CommandList, CommandRequest};
-use firn_replica::transport::BoxFuture;
 use firn_store::access::Caller;
 use firn_store::error::Result;
 

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_common::BoxFuture;
+use firn_common::cancellation::run_detached;
+use firn_common::wire::Wire;
 use firn_redis::context::Context;
 use firn_redis::error::into_coded;
 use firn_redis::reply::Proto;
@@ -10,9 +13,6 @@ use firn_redis::request::multi::CommandList;
 use firn_redis::request::{CommandRequest, CommandResponse};
 use firn_redis::syntax::args::ArgBuffer;
 use firn_redis::table::COMMANDS;
-use firn_replica::cancellation::run_detached;
-use firn_replica::transport::BoxFuture;
-use firn_replica::wire::Wire;
 use firn_store::access::Right;
 use firn_store::error::{Error, Result, unacknowledged};
 use firn_store::idempotency::{IdempotencyKey, RequestHash, ResultSlot, explain_full_disk};

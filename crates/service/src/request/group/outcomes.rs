@@ -17,7 +17,7 @@ use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
-use firn_replica::transport::BoxFuture;
+use firn_common::BoxFuture;
 use firn_shard::scan::quick::MAX_FOUND_BYTES;
 use firn_store::budget::Budget;
 use futures_util::StreamExt as _;

@@ -2,8 +2,8 @@
 //! cannot answer, for example because it is not in memory, is read separately, so it delays no other.
 
 use bytes::Bytes;
+use firn_common::BoxFuture;
 use firn_kv::view::content::Content;
-use firn_replica::transport::BoxFuture;
 use firn_shard::scan::quick::{QuickRead, QuickReadCall};
 use firn_store::access::Right;
 use firn_store::backend::Consistency;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::BoxFuture;
 use firn_kv::batch::{Action, Op};
 use firn_kv::view::content::Content;
 use firn_replica::shard::ShardId;
-use firn_replica::transport::BoxFuture;
 use firn_store::error::{Error, Result};
 use firn_store::idempotency::IdempotencyKey;
 use tokio::sync::Notify;

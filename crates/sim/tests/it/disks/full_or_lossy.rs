@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use firn_common::tasks::join_all;
 use firn_io::fs::fault::{Fault, OpKind, Rule};
 use firn_io::fs::{Fs, OpenMode};
 use firn_io::rng::Rng;
 use firn_replica::request_id::REPLY_NAMESPACE;
-use firn_replica::tasks::join_all;
 use firn_replica::{Error, MemberChange, Replicator, Role, Write};
 use firn_sim::cluster::{Settings, delete_range, member, put};
 use firn_sim::recovery_checks;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_common::BoxFuture;
 use firn_io::rng::Rng;
 use firn_replica::node::ENTRIES_IN_FLIGHT;
-use firn_replica::transport::BoxFuture;
 use firn_replica::{Error, Replicator};
 use firn_sim::cluster::put;
 use firn_testkit::size::sized;

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::time::Duration;
 
+use firn_common::cancellation::Cancellation;
 use firn_io::hangup::LastHeard;
-use firn_replica::cancellation::Cancellation;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 

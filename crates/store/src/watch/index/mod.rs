@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use firn_api::code::Code;
+use firn_common::task_report::TaskEvent;
+use firn_common::{Span, tasks};
 use firn_engine::watch::{Step, WatchPosition};
 use firn_engine::{Change, SeqNo, Watch, WatchBatch, WatchEvent};
-use firn_replica::shard::{Piece, Span, rows};
-use firn_replica::task_report::TaskEvent;
-use firn_replica::tasks;
+use firn_replica::shard::{Piece, rows};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 

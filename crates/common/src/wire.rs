@@ -173,7 +173,7 @@ impl Wire for ReadSet {
 }
 
 /// The exclusive end of a range that was read. `None` if it is unbounded.
-pub(crate) fn end_of(range: &ReadRange<'_>) -> Option<Vec<u8>> {
+pub fn end_of(range: &ReadRange<'_>) -> Option<Vec<u8>> {
     match range.end {
         Bound::Included(key) => Some([key, &[0]].concat()),
         Bound::Excluded(end) => Some(end.to_vec()),

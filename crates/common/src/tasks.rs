@@ -32,10 +32,10 @@ pub fn spawn_on<T: Send + 'static>(
     spawn_boxed(Some(runtime), Box::pin(task))
 }
 
-// Spawns a boxed task. Never inlined, because optimized crates share an instance of a generic function only in that
-// case.
+/// Spawns a boxed task. Never inlined, because optimized crates share an instance of a generic function only in that
+/// case.
 #[inline(never)]
-pub(crate) fn spawn_boxed<T: Send + 'static>(
+pub fn spawn_boxed<T: Send + 'static>(
     runtime: Option<&Handle>,
     task: BoxFuture<'static, T>,
 ) -> JoinHandle<T> {
