@@ -151,7 +151,7 @@ impl CallHandle {
     }
 }
 
-struct Group {
+struct SharedRequest {
     lane: Lane,
     members: Mutex<Vec<(Member, Caller)>>,
     /// Announces that the group was sent. Each call holds a receiver, so the channel closes when no call waits any
@@ -161,7 +161,7 @@ struct Group {
 
 /// A group that has room, and has not been sent.
 struct OpenGroup {
-    group: Arc<Group>,
+    group: Arc<SharedRequest>,
     bytes: usize,
 }
 
@@ -170,7 +170,7 @@ type OpenGroups = Arc<Mutex<Vec<OpenGroup>>>;
 
 /// The handle of a group for the task that sends it. Dropping the handle closes the group and wakes its calls.
 pub(super) struct Gathering {
-    group: Arc<Group>,
+    group: Arc<SharedRequest>,
     open_groups: OpenGroups,
 }
 
@@ -261,7 +261,7 @@ impl Groups {
         if let Some(index) = open_groups.iter().position(|open| open.group.lane == *lane) {
             return Entry::Joined(join(&mut open_groups, index, member));
         }
-        let group = Arc::new(Group {
+        let group = Arc::new(SharedRequest {
             lane: lane.clone(),
             members: Mutex::default(),
             send_record: watch::Sender::new(None),

@@ -374,7 +374,7 @@ pub(crate) fn pick_range<T, B>(
             .iter()
             .map(|file| range.overlaps_file(&file.meta))
             .collect();
-        let mut group = Group::new(files, chosen)?;
+        let mut group = L0Batch::new(files, chosen)?;
         group.close();
         (group.files(), group.hull)
     } else {
@@ -486,13 +486,13 @@ fn is_dense(meta: &FileMeta, min: u64) -> bool {
 }
 
 /// L0 files that are compacted together.
-struct Group<'a, T> {
+struct L0Batch<'a, T> {
     all: &'a [Arc<LevelFile<T>>],
     chosen: Vec<bool>,
     hull: KeyRange,
 }
 
-impl<T> Clone for Group<'_, T> {
+impl<T> Clone for L0Batch<'_, T> {
     fn clone(&self) -> Self {
         Self {
             all: self.all,
@@ -502,7 +502,7 @@ impl<T> Clone for Group<'_, T> {
     }
 }
 
-impl<'a, T> Group<'a, T> {
+impl<'a, T> L0Batch<'a, T> {
     fn new(all: &'a [Arc<LevelFile<T>>], chosen: Vec<bool>) -> Option<Self> {
         let files = all.iter().zip(&chosen).filter(|(_, chosen)| **chosen);
         let hull = KeyRange::hull(files.map(|(file, _)| &file.meta))?;
@@ -794,11 +794,11 @@ impl<'a, T, B> Picker<'a, T, B> {
 
     /// Groups the L0 file at `seed` with the older files that R3 requires, then adds newer overlapping files up to the
     /// size limit. Returns `None` if the required files conflict with a running compaction.
-    fn group(&self, seed: usize, is_free: &impl Fn(&KeyRange) -> bool) -> Option<Group<'a, T>> {
+    fn group(&self, seed: usize, is_free: &impl Fn(&KeyRange) -> bool) -> Option<L0Batch<'a, T>> {
         let files = self.version.files(0);
-        let mut group = Group::new(files, (0..files.len()).map(|at| at == seed).collect())?;
+        let mut group = L0Batch::new(files, (0..files.len()).map(|at| at == seed).collect())?;
         group.close();
-        let is_available = |group: &Group<'a, T>| {
+        let is_available = |group: &L0Batch<'a, T>| {
             let mut members = files.iter().zip(&group.chosen);
             is_free(&group.hull)
                 && !members.any(|(file, chosen)| *chosen && self.is_set_aside(file))

@@ -62,7 +62,7 @@ const GATHER_TIMEOUT: Duration = Duration::from_micros(500);
 
 /// A group commit queue, in which one thread processes the items of all waiting threads.
 #[derive(Debug)]
-pub(crate) struct Group<T> {
+pub(crate) struct GroupCommit<T> {
     queue: Mutex<Queue<T>>,
     /// Items in the queue.
     waiting: AtomicUsize,
@@ -101,7 +101,7 @@ impl<T> GroupSignals<T> {
 
 /// A leader's guard. Dropping it returns the items and signals the next leader, even after a panic.
 struct LeaderGuard<'a, T> {
-    group: &'a Group<T>,
+    group: &'a GroupCommit<T>,
     items: Vec<T>,
     signals: &'a GroupSignals<T>,
 }
@@ -115,7 +115,7 @@ impl<T> Default for GroupSignals<T> {
     }
 }
 
-impl<T> Default for Group<T> {
+impl<T> Default for GroupCommit<T> {
     fn default() -> Self {
         Self {
             queue: Mutex::new(Queue {
@@ -129,7 +129,7 @@ impl<T> Default for Group<T> {
     }
 }
 
-impl<T> Group<T> {
+impl<T> GroupCommit<T> {
     /// Queues `item` and returns it once a leader has processed it. If this thread becomes the leader, it calls `work`
     /// with the group's items in arrival order.
     pub(crate) fn run(&self, item: T, clock: &dyn Clock, work: impl FnOnce(&mut [T])) -> T {

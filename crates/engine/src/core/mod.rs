@@ -47,7 +47,7 @@ use crate::core::changefeed::Feed;
 pub(crate) use crate::core::commit_lock::CommitGuard;
 use crate::core::expiry_horizon::ExpiryHorizon;
 pub(crate) use crate::core::gate::Gate;
-use crate::core::group::{Group, Write};
+use crate::core::group::{GroupCommit, Write};
 use crate::core::publish::{Acks, Queue};
 pub(crate) use crate::core::removals::Removals;
 use crate::core::reservations::Reservations;
@@ -322,7 +322,7 @@ pub struct Core {
     /// Serializes checkpoints, since two may target the same directory.
     pub checkpoint: Mutex<()>,
     /// The group commit queue of durable writes.
-    pub(crate) writers: Group<Write>,
+    pub(crate) writers: GroupCommit<Write>,
     /// The read sets that are being validated.
     pub(crate) watched_reads: WatchedReads,
     /// The keys that transactions have reserved after repeated conflicts. Other writers wait before they write them.

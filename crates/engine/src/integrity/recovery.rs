@@ -49,7 +49,7 @@ use crate::compaction::survey;
 use crate::core::IdleLog;
 use crate::core::changefeed::{DropRecord, Feed};
 use crate::core::expiry_horizon::ExpiryHorizon;
-use crate::core::group::Group;
+use crate::core::group::GroupCommit;
 use crate::core::publish::{Acks, Queue};
 use crate::core::reservations::Reservations;
 use crate::core::snapshot::SnapshotList;
@@ -275,7 +275,7 @@ fn open_locked(
         namespace_change: Mutex::new(()),
         leaving: Mutex::new(leaving),
         checkpoint: Mutex::new(()),
-        writers: Group::default(),
+        writers: GroupCommit::default(),
         reservations: Reservations::default(),
         watched_reads: WatchedReads::default(),
         commit: Mutex::new(CommitState {

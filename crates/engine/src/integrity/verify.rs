@@ -36,7 +36,7 @@ use crate::base::error::{Error, Result};
 use crate::base::filenames::{self, FileKind};
 use crate::base::key::{FileId, NamespaceId, SeqNo};
 use crate::core::Core;
-use crate::integrity::verify::levels::{Group, Merge};
+use crate::integrity::verify::levels::{KeyVersions, Merge};
 use crate::integrity::verify::log::{LogCheck, lsn_of};
 use crate::integrity::verify::tables::{Source, TableFile};
 use crate::table::blob::{BlobFile, BlobPointer};
@@ -622,7 +622,7 @@ impl<'a> Checker<'a> {
         merge
             .order
             .sort_by(|&a, &b| Source::compare(&sources, a, b));
-        let mut group = Group::default();
+        let mut group = KeyVersions::default();
         while let Some(&rank) = merge.order.first() {
             let source = &sources[rank];
             let (key, trailer) = source.entry();

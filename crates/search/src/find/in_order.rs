@@ -91,7 +91,7 @@ pub(super) struct OrderedScan<'a> {
 
 /// The properties that all entries in one part of a scan share.
 #[derive(Clone, Copy, Default)]
-struct Group<'a> {
+struct ScanPart<'a> {
     /// Their sort position. `None` if each document must be read to get its position.
     position: Option<&'a [u8]>,
     /// Whether all these entries are known to match the query.
@@ -120,7 +120,7 @@ impl OrderedScan<'_> {
         self.index.corpus.spend(steps)
     }
 
-    fn visit(&mut self, key: &[u8], entry: &[u8], group: Group<'_>) -> Result<()> {
+    fn visit(&mut self, key: &[u8], entry: &[u8], group: ScanPart<'_>) -> Result<()> {
         let corpus = self.index.corpus;
         self.spend(1)?;
         let (id, counts) = read_entry(entry)?;
@@ -165,11 +165,11 @@ impl OrderedScan<'_> {
 
     /// Whether the scan must read more entries of `group`. A group without a position must be read to its end, because
     /// its entries are not in the order of the reply.
-    fn goes_on_in(&self, group: Group<'_>) -> bool {
+    fn goes_on_in(&self, group: ScanPart<'_>) -> bool {
         self.goes_on() || group.position.is_none() && self.steps_left.is_some()
     }
 
-    fn scan_group(&mut self, term: &[u8], group: Group<'_>) -> Result<()> {
+    fn scan_group(&mut self, term: &[u8], group: ScanPart<'_>) -> Result<()> {
         let mut scan = self.index.corpus.entries(term)?;
         while self.goes_on_in(group) && scan.next()? {
             self.visit(scan.key(), scan.value(), group)?;
@@ -186,7 +186,7 @@ impl OrderedScan<'_> {
         let is_matching = matches!(self.plan, Plan::All) || self.plan.as_term().is_some();
         self.scan_group(
             &shortest.1,
-            Group {
+            ScanPart {
                 position: Some(position),
                 is_matching,
                 lacking,
@@ -230,7 +230,7 @@ impl OrderedScan<'_> {
                 continue;
             }
             let position = request.position_of_term(head, Some(&value));
-            let group = Group {
+            let group = ScanPart {
                 position: position.as_deref(),
                 is_matching,
                 lacking: None,
@@ -260,7 +260,7 @@ impl OrderedScan<'_> {
         scan: &mut dyn Scan,
         head: &[u8],
         value: &[u8],
-        group: Group<'_>,
+        group: ScanPart<'_>,
     ) -> Result<bool> {
         let mut ties = Vec::new();
         let mut has_entry = true;

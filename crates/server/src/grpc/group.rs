@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use firn_service::error::{Error, Result};
-use firn_service::request::group::{Call, Group, Outcome};
+use firn_service::request::group::{Call, CallGroup, Outcome};
 use firn_service::{IdempotencyKey, Service};
 use prost::Message as _;
 use tonic::codegen::tokio_stream::Stream;
@@ -59,7 +59,7 @@ impl ResponseStream for Responses {
         let reservation = (for_body, for_calls);
         let calls = request.calls.into_iter();
         let calls = calls.map(|call| translate(service, call).map_err(|error| error.at(0)));
-        let group = Group {
+        let group = CallGroup {
             namespace: kv::namespace(&request.namespace).to_owned(),
             calls: calls.collect(),
             durability,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use firn_api::http::{DOCUMENT_TYPE, KV_DURABILITY, NDJSON, push_typed_entry};
 use firn_api::text::{self, Enc};
 use firn_service::error::Result;
-use firn_service::request::group::{Answer, Call, Group, MAX_CALLS, Outcome, check_call_count};
+use firn_service::request::group::{Answer, Call, CallGroup, MAX_CALLS, Outcome, check_call_count};
 use firn_service::{Core, durability_name};
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
@@ -36,7 +36,7 @@ pub(super) async fn group(
     let consistency = params.consistency()?;
     refuse_headers_of_one_write(&parts.headers)?;
     let (calls, reservation) = frontend.parse_body(body, Form::Batch, parse_calls).await?;
-    let group = Group {
+    let group = CallGroup {
         namespace: ns.to_owned(),
         calls,
         durability,

@@ -14,7 +14,7 @@ use firn_api::code::Code;
 use firn_common::cancellation::Cancellation;
 use firn_common::tasks;
 use firn_service::Core;
-use firn_service::request::group::{Group, Outcome, Outcomes};
+use firn_service::request::group::{CallGroup, Outcome, Outcomes};
 use firn_service::reserved_bytes::ReservedBytes;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
@@ -103,7 +103,7 @@ impl GroupReply {
     pub(crate) fn new(
         frontend: &RequestHandler,
         running: &Request,
-        group: Group,
+        group: CallGroup,
         render: impl Fn(&[Outcome], Position) -> Bytes + Send + 'static,
     ) -> Self {
         running.set_counted_by_calls();

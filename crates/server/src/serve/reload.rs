@@ -88,7 +88,7 @@ impl Subject {
 
 /// Files that are loaded together.
 #[derive(Debug)]
-struct Group {
+struct FileSet {
     subject: Subject,
     paths: Vec<PathBuf>,
     /// The fingerprint of the files that are in use.
@@ -111,7 +111,7 @@ fn fingerprint(paths: &[PathBuf]) -> u64 {
     hasher.finish()
 }
 
-impl Group {
+impl FileSet {
     fn new(subject: Subject, paths: Vec<PathBuf>) -> Self {
         let loaded = fingerprint(&paths);
         Self {
@@ -155,7 +155,7 @@ impl Group {
 /// Watches the files of a server.
 #[derive(Debug)]
 pub(super) struct Reloader {
-    groups: Vec<Group>,
+    groups: Vec<FileSet>,
     hangups: Signal,
 }
 
@@ -165,17 +165,20 @@ impl Reloader {
     pub(super) fn new(config: &Config) -> io::Result<Option<Self>> {
         let mut groups = Vec::new();
         if let Some(path) = &config.users_file {
-            groups.push(Group::new(Subject::Users(path.clone()), vec![path.clone()]));
+            groups.push(FileSet::new(
+                Subject::Users(path.clone()),
+                vec![path.clone()],
+            ));
         }
         if let Some(files) = config.client_tls() {
             let mut paths = vec![files.cert, files.key];
             paths.extend(files.client_ca);
             paths.extend(files.server_ca.unwrap_or_default());
-            groups.push(Group::new(Subject::ClientCertificates, paths));
+            groups.push(FileSet::new(Subject::ClientCertificates, paths));
         }
         if let Some(files) = config.peer_tls() {
             let paths = vec![files.cert, files.key, files.ca];
-            groups.push(Group::new(Subject::PeerCertificates, paths));
+            groups.push(FileSet::new(Subject::PeerCertificates, paths));
         }
         if groups.is_empty() {
             return Ok(None);
@@ -220,7 +223,7 @@ mod tests {
     use super::*;
 
     /// Polls once, with a reload that has this result. Returns whether the group reloaded.
-    fn reloads(group: &mut Group, result: Result<(), &str>) -> bool {
+    fn reloads(group: &mut FileSet, result: Result<(), &str>) -> bool {
         let mut has_reloaded = false;
         group.poll(false, |_| {
             has_reloaded = true;
@@ -236,7 +239,7 @@ mod tests {
         for path in &paths {
             std::fs::write(path, "old").unwrap();
         }
-        let mut group = Group::new(Subject::ClientCertificates, paths.to_vec());
+        let mut group = FileSet::new(Subject::ClientCertificates, paths.to_vec());
         assert!(!reloads(&mut group, Ok(())), "nothing has changed");
         for path in &paths {
             std::fs::write(path, "new").unwrap();

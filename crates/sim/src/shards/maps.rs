@@ -85,13 +85,13 @@ impl History {
 
 /// A group of keys.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct KeyGroup {
     number: usize,
     size: u8,
     history: Mutex<History>,
 }
 
-impl Group {
+impl KeyGroup {
     pub(super) fn new(number: usize, size: u8) -> Arc<Self> {
         Arc::new(Self {
             number,

@@ -12,7 +12,7 @@ use firn_service::access::rate_limit::Client as RateClient;
 use firn_service::error::{Error, Result};
 use firn_service::range::{EntryRef, Range};
 use firn_service::request::batch::{Action, Op};
-use firn_service::request::group::{Answer, Call, Group, Outcome};
+use firn_service::request::group::{Answer, Call, CallGroup, Outcome};
 use firn_service::request::kv::Condition;
 use firn_service::request::scan::{RangeQuery, Sink};
 use firn_service::{Consistency, Service};
@@ -237,7 +237,7 @@ impl Client {
         calls: Vec<Call>,
     ) -> Vec<Finished> {
         let count = calls.len();
-        let group = Group {
+        let group = CallGroup {
             namespace: namespace.into(),
             calls: calls.into_iter().map(Ok).collect(),
             durability: Durability::Sync,

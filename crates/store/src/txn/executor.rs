@@ -26,7 +26,7 @@ use crate::backend::write::{INLINE_WRITE_BYTES, PendingCommit, Receipt, WriteMod
 use crate::backpressure::{Backpressure, is_overload};
 use crate::error::{Result, client_left, unacknowledged};
 use crate::pool::{Pool, WorkKind};
-use crate::txn::group::Group;
+use crate::txn::group::JobGroup;
 pub use crate::txn::group::is_caused_by_content;
 use crate::txn::job::{Finished, Job, JobOptions, JobStep, Member, QueuePosition, Txn};
 use crate::txn::latch::Latches;
@@ -91,7 +91,7 @@ impl Drop for Latched {
             let latched = self.executor.latched(next_keys);
             // Spawn on the runtime of a caller that is still waiting, because that runtime cannot have shut down.
             runtime.spawn(async move {
-                Group::new(executor, members, Some(latched.start()))
+                JobGroup::new(executor, members, Some(latched.start()))
                     .run()
                     .await
             });
@@ -205,7 +205,7 @@ impl Executor {
             is_woken: false,
         };
         // Run the group on this task as far as it gets without waiting, which on a single server is usually to its end.
-        if let Some(group) = self.admit(member, latches).and_then(Group::run_inline) {
+        if let Some(group) = self.admit(member, latches).and_then(JobGroup::run_inline) {
             let mut group = Box::pin(shielded(group.run()));
             if group
                 .as_mut()
@@ -224,7 +224,7 @@ impl Executor {
     }
 
     /// Returns a new group for a job whose latches are free, or queues the job.
-    fn admit(self: &Arc<Self>, mut member: Member, keys: Vec<u64>) -> Option<Group> {
+    fn admit(self: &Arc<Self>, mut member: Member, keys: Vec<u64>) -> Option<JobGroup> {
         let mut latched = None;
         if !member.options.is_slow {
             let mut latches = self.latches.lock();
@@ -235,7 +235,7 @@ impl Executor {
             }
             latched = Some(self.latched(keys).start());
         }
-        Some(Group::new(Arc::clone(self), [member], latched))
+        Some(JobGroup::new(Arc::clone(self), [member], latched))
     }
 
     fn latched(self: &Arc<Self>, keys: Vec<u64>) -> Latched {

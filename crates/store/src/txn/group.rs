@@ -32,7 +32,7 @@ const CONFLICTS_WITHOUT_PAUSE: u32 = 32;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(1);
 
 /// Jobs that run together, until each has a result or is blocked.
-pub(super) struct Group {
+pub(super) struct JobGroup {
     executor: Arc<Executor>,
     attempt: Box<Attempt>,
     /// `None` for a slow job, which takes no latches.
@@ -41,7 +41,7 @@ pub(super) struct Group {
     /// How often a shard's fence has refused the current jobs.
     refusals: u32,
     upkeep: Upkeep,
-    /// The result of the first attempt, if [`Group::run_inline`] has made it.
+    /// The result of the first attempt, if [`JobGroup::run_inline`] has made it.
     first: Option<Result<(), Abort>>,
 }
 
@@ -74,7 +74,7 @@ fn gave_up(conflicts: u32) -> Error {
     Error::overloaded(detail, RETRY_LATER_MS)
 }
 
-impl Group {
+impl JobGroup {
     pub(super) fn new(
         executor: Arc<Executor>,
         members: impl IntoIterator<Item = Member>,
@@ -94,7 +94,7 @@ impl Group {
     }
 
     /// Makes the first attempt, and commits it if nothing has to be waited for, which is the usual case on a single
-    /// server. Otherwise returns the group, to be [`run`](Group::run).
+    /// server. Otherwise returns the group, to be [`run`](JobGroup::run).
     pub(super) fn run_inline(mut self) -> Option<Self> {
         if self.is_slow {
             return Some(self);

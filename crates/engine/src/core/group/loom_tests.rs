@@ -11,7 +11,7 @@ use super::*;
 /// Checks that each item is processed once, by one leader at a time, and returns to its owner.
 fn serve(threads: usize, rounds: usize) {
     loom::model(move || {
-        let group: Arc<Group<(usize, usize)>> = Arc::default();
+        let group: Arc<GroupCommit<(usize, usize)>> = Arc::default();
         let is_busy = Arc::new(AtomicBool::new(false));
         let worked = Arc::new(StdAtomicUsize::new(0));
         let run = {

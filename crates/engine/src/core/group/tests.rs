@@ -9,7 +9,7 @@ use firn_io::clock::SystemClock;
 use super::*;
 
 /// Waits until the queue has `count` items.
-fn wait_for_queue_len<T>(group: &Group<T>, count: usize) {
+fn wait_for_queue_len<T>(group: &GroupCommit<T>, count: usize) {
     while group.queue.lock().items.len() < count {
         thread::yield_now();
     }
@@ -17,7 +17,7 @@ fn wait_for_queue_len<T>(group: &Group<T>, count: usize) {
 
 #[test]
 fn a_writer_that_arrives_during_a_commit_joins_the_next_group() {
-    let group: Arc<Group<(u32, usize)>> = Arc::default();
+    let group: Arc<GroupCommit<(u32, usize)>> = Arc::default();
     let (started, has_started) = channel();
     let (resume, resumed) = channel();
     std::thread::scope(|scope| {
@@ -51,7 +51,7 @@ fn a_writer_that_arrives_during_a_commit_joins_the_next_group() {
 
 #[test]
 fn a_leader_that_panics_wakes_all_waiters() {
-    let group: Arc<Group<u32>> = Arc::default();
+    let group: Arc<GroupCommit<u32>> = Arc::default();
     let (started, has_started) = channel();
     let resumed = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -85,7 +85,7 @@ fn a_leader_that_panics_wakes_all_waiters() {
 
 #[test]
 fn members_get_their_items_back_when_the_leader_panics() {
-    let group: Arc<Group<u32>> = Arc::default();
+    let group: Arc<GroupCommit<u32>> = Arc::default();
     let clock = &SystemClock::default();
     let (started, has_started) = channel();
     let (resume, resumed) = channel();

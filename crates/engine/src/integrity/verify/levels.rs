@@ -29,14 +29,14 @@ impl Merge {
 
 /// All entries of one key, newest first.
 #[derive(Default)]
-pub(super) struct Group {
+pub(super) struct KeyVersions {
     pub(super) key: Vec<u8>,
     /// For each source that has the key: the source's index (0 is the newest), and its newest and oldest entry of the
     /// key.
     pub(super) ranks: Vec<(usize, Trailer, Trailer)>,
 }
 
-impl Group {
+impl KeyVersions {
     pub(super) fn begin(&mut self, key: &[u8]) {
         self.key.clear();
         self.key.extend_from_slice(key);

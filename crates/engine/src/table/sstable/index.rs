@@ -10,7 +10,7 @@
 //!
 //! # In memory
 //!
-//! The first eight bytes of each tail are kept as an order-preserving integer. A [`Group`] covers eight blocks, with
+//! The first eight bytes of each tail are kept as an order-preserving integer. An [`IndexChunk`] covers eight blocks, with
 //! their integers in one cache line and their offsets in the next. A search descends a static tree, the *pyramid*,
 //! whose levels hold every 8th integer, every 64th and so on. The upper levels stay in the CPU caches. Tail bytes
 //! beyond the first eight are compared only to break ties.
@@ -103,7 +103,7 @@ pub(crate) fn separator<'a>(
 /// Index entries of eight blocks. Offsets fit in 32 bits, because eight blocks of maximum size are under 4 GiB.
 #[derive(Debug)]
 #[repr(align(64))]
-struct Group {
+struct IndexChunk {
     /// The first eight bytes of each block's separator after the common prefix, as integers. Entries after the table's
     /// last block are `u64::MAX`.
     prefixes: [u64; FANOUT],
@@ -118,7 +118,7 @@ struct Group {
 }
 
 /// A group must fill exactly two cache lines.
-const _: () = assert!(size_of::<Group>() == 128);
+const _: () = assert!(size_of::<IndexChunk>() == 128);
 
 /// One cache line of a pyramid level: eight prefixes, padded with `u64::MAX` after the last.
 #[derive(Debug)]
@@ -140,7 +140,7 @@ impl Line {
 #[derive(Debug)]
 pub(crate) struct Index {
     common: Vec<u8>,
-    groups: Vec<Group>,
+    groups: Vec<IndexChunk>,
     /// The levels of the search tree (the pyramid), root first. The last level holds the first prefix of every group,
     /// the level above it that of every eighth group, and so on.
     levels: Vec<Vec<Line>>,
@@ -165,7 +165,7 @@ impl Index {
             return Err("the index is too short for its block count");
         }
         let n = count as usize;
-        let mut groups: Vec<Group> = Vec::with_capacity(n.div_ceil(FANOUT));
+        let mut groups: Vec<IndexChunk> = Vec::with_capacity(n.div_ceil(FANOUT));
         let mut long = Vec::new();
         let mut long_ends = Vec::new();
         let mut offset = 0_u64;
@@ -182,7 +182,7 @@ impl Index {
             }
             offset += stored_len;
             if i % FANOUT == 0 {
-                groups.push(Group {
+                groups.push(IndexChunk {
                     prefixes: [u64::MAX; FANOUT],
                     base: offset - stored_len,
                     ends: [0; FANOUT],
@@ -401,21 +401,21 @@ impl Index {
 
     /// Estimates [`memory_bytes`](Self::memory_bytes) for an index of `blocks` entries that take `stored_bytes`.
     pub(crate) fn estimate_memory_bytes(blocks: usize, stored_bytes: usize) -> usize {
-        /// Memory per block, in bytes: 16 in its `Group`, and its share of the search tree.
+        /// Memory per block, in bytes: 16 in its `IndexChunk`, and its share of the search tree.
         const BLOCK_BYTES: usize = 18;
-        /// The stored size of an index entry that fits entirely into a `Group`: two lengths and eight bytes of the
+        /// The stored size of an index entry that fits entirely into an `IndexChunk`: two lengths and eight bytes of the
         /// separator's tail. Anything beyond that needs extra memory.
         const SHORT_ENTRY_BYTES: usize = 11;
         let long_bytes = stored_bytes.saturating_sub(SHORT_ENTRY_BYTES * blocks);
         let long_ends_bytes = if long_bytes > 0 { 4 * blocks } else { 0 };
-        size_of::<Group>() + BLOCK_BYTES * blocks + long_bytes + long_ends_bytes
+        size_of::<IndexChunk>() + BLOCK_BYTES * blocks + long_bytes + long_ends_bytes
     }
 
     /// Memory, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let levels: usize = self.levels.iter().map(Vec::capacity).sum();
         self.common.capacity()
-            + size_of::<Group>() * self.groups.capacity()
+            + size_of::<IndexChunk>() * self.groups.capacity()
             + size_of::<Line>() * levels
             + self.long.capacity()
             + 4 * self.long_ends.capacity()

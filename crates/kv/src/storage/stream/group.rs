@@ -23,7 +23,7 @@ const PAGE_IDS: u64 = 256;
 
 /// A consumer group. Changes to it and to its consumers are written by [`Stream::save_group`].
 #[derive(Clone, Debug)]
-pub struct Group {
+pub struct ConsumerGroup {
     /// Its name.
     pub name: Vec<u8>,
     /// The last ID that was delivered.
@@ -145,7 +145,7 @@ impl Counters {
     }
 }
 
-impl Group {
+impl ConsumerGroup {
     /// A group without consumers.
     pub fn new(name: &[u8], last: Id, read: Option<u64>) -> Self {
         Self {
@@ -218,7 +218,7 @@ impl Group {
         Some(stream.added.saturating_sub(read))
     }
 
-    /// Records that the entry `id`, the next one after [`Group::last`], is delivered.
+    /// Records that the entry `id`, the next one after [`ConsumerGroup::last`], is delivered.
     pub fn advance(&mut self, stream: &Stream, id: Id) {
         // Increment the counter only if no entry can have been trimmed or deleted before `id`, because such entries
         // count as read too. Otherwise, and at the end of the stream, recompute it. That also corrects a counter that
@@ -236,20 +236,24 @@ impl Group {
 
 impl Stream {
     /// Reads the group with this name.
-    pub fn group(&self, txn: &mut Transaction, name: &[u8]) -> Result<Option<Group>, CommandError> {
+    pub fn group(
+        &self,
+        txn: &mut Transaction,
+        name: &[u8],
+    ) -> Result<Option<ConsumerGroup>, CommandError> {
         let value = self.rows.get(txn, &tagged_subkey(b'g', &[name]))?;
-        Ok(value.map(|value| Group::decode(name, &value)))
+        Ok(value.map(|value| ConsumerGroup::decode(name, &value)))
     }
 
     /// All groups, ordered by name.
-    pub fn groups(&self, txn: &mut Transaction) -> Result<Vec<Group>, CommandError> {
+    pub fn groups(&self, txn: &mut Transaction) -> Result<Vec<ConsumerGroup>, CommandError> {
         let mut found = Vec::new();
         let memory = txn.memory();
         self.rows
             .scan(txn, prefix_bounds(b"g"), false, 1, |row, value| {
-                memory.add_element(size_of::<Group>() + row.len() + value.len())?;
+                memory.add_element(size_of::<ConsumerGroup>() + row.len() + value.len())?;
                 let name = Reader::new(&row[1..]).bytes().unwrap_or_default();
-                found.push(Group::decode(name, value));
+                found.push(ConsumerGroup::decode(name, value));
                 Ok(true)
             })?;
         // Subkeys start with the length of the name, so they are not in name order.
@@ -258,7 +262,11 @@ impl Stream {
     }
 
     /// Writes a group and its changed consumers. The caller must also call [`Stream::store`].
-    pub fn save_group(&mut self, txn: &mut Transaction, group: &mut Group) -> CommandResult {
+    pub fn save_group(
+        &mut self,
+        txn: &mut Transaction,
+        group: &mut ConsumerGroup,
+    ) -> CommandResult {
         if group.counters.is_none()
             && self.rows.0.external().is_some()
             && txn.may_write_indexed()?
@@ -290,7 +298,7 @@ impl Stream {
     }
 
     /// Adds the next [`COUNT_STEP`] uncounted pending entries to the counters.
-    fn count_more(&self, txn: &mut Transaction, group: &mut Group) -> CommandResult {
+    fn count_more(&self, txn: &mut Transaction, group: &mut ConsumerGroup) -> CommandResult {
         let Some(from) = group.counters.and_then(|counters| counters.uncounted) else {
             return Ok(());
         };
@@ -336,7 +344,7 @@ impl Stream {
     pub fn consumers(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
     ) -> Result<BTreeMap<Vec<u8>, Consumer>, CommandError> {
         let start = tagged_subkey(b'c', &[&group.name]);
         let mut found = BTreeMap::new();
@@ -361,7 +369,7 @@ impl Stream {
     pub fn consumer_count(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
     ) -> Result<u64, CommandError> {
         if let Some(counters) = &group.counters {
             return Ok(counters.consumers);
@@ -379,7 +387,7 @@ impl Stream {
     pub fn consumer(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
         name: &[u8],
     ) -> Result<Option<Consumer>, CommandError> {
         if let Some(changed) = group.changed_consumers.get(name) {
@@ -395,7 +403,7 @@ impl Stream {
     pub fn consumer_mut<'g>(
         &self,
         txn: &mut Transaction,
-        group: &'g mut Group,
+        group: &'g mut ConsumerGroup,
         name: &[u8],
     ) -> Result<(&'g mut Consumer, bool), CommandError> {
         let slot = match group.changed_consumers.entry(name.to_vec()) {
@@ -414,7 +422,11 @@ impl Stream {
         Ok((slot.insert(consumer), stored.is_none()))
     }
 
-    fn save_consumers(&mut self, txn: &mut Transaction, group: &mut Group) -> CommandResult {
+    fn save_consumers(
+        &mut self,
+        txn: &mut Transaction,
+        group: &mut ConsumerGroup,
+    ) -> CommandResult {
         for (name, consumer) in std::mem::take(&mut group.changed_consumers) {
             let row = tagged_subkey(b'c', &[&group.name, &name]);
             self.rows.put(txn, &row, &consumer.encode())?;
@@ -426,7 +438,7 @@ impl Stream {
     pub fn remove_consumer(
         &mut self,
         txn: &mut Transaction,
-        group: &mut Group,
+        group: &mut ConsumerGroup,
         name: &[u8],
     ) -> Result<usize, CommandError> {
         let ids = self.consumer_pending_ids(txn, group, name, Id::ZERO, Id::MAX, u64::MAX)?;
@@ -450,7 +462,7 @@ impl Stream {
     pub fn pending(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
         id: Id,
     ) -> Result<Option<Pending>, CommandError> {
         if group.counted() == Some(0) || id < group.first() {
@@ -464,7 +476,7 @@ impl Stream {
     pub fn put_pending(
         &mut self,
         txn: &mut Transaction,
-        group: &mut Group,
+        group: &mut ConsumerGroup,
         id: Id,
         old: Option<&Pending>,
         new: &Pending,
@@ -499,7 +511,7 @@ impl Stream {
     pub fn remove_pending(
         &mut self,
         txn: &mut Transaction,
-        group: &mut Group,
+        group: &mut ConsumerGroup,
         id: Id,
         consumer: &[u8],
     ) -> CommandResult {
@@ -515,7 +527,7 @@ impl Stream {
     pub fn acknowledge(
         &mut self,
         txn: &mut Transaction,
-        group: &mut Group,
+        group: &mut ConsumerGroup,
         id: Id,
     ) -> Result<bool, CommandError> {
         let Some(pending) = self.pending(txn, group, id)? else {
@@ -529,7 +541,7 @@ impl Stream {
     fn count(
         &self,
         txn: &mut Transaction,
-        group: &mut Group,
+        group: &mut ConsumerGroup,
         id: Id,
         consumer: &[u8],
         by: i64,
@@ -543,7 +555,11 @@ impl Stream {
     }
 
     /// The number of a group's pending entries.
-    pub fn pending_count(&self, txn: &mut Transaction, group: &Group) -> Result<u64, CommandError> {
+    pub fn pending_count(
+        &self,
+        txn: &mut Transaction,
+        group: &ConsumerGroup,
+    ) -> Result<u64, CommandError> {
         let mut count = group.counters.map_or(0, |counters| counters.pending);
         if let Some(from) = group.uncounted() {
             self.each_pending(txn, group, (from, Id::MAX), |_, _| {
@@ -557,7 +573,7 @@ impl Stream {
     fn first_pending(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
     ) -> Result<Option<Id>, CommandError> {
         let mut first = None;
         self.each_pending(txn, group, (Id::ZERO, Id::MAX), |id, _| {
@@ -571,7 +587,7 @@ impl Stream {
     pub fn pending_bounds(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
     ) -> Result<Option<(Id, Id)>, CommandError> {
         let Some(first) = self.first_pending(txn, group)? else {
             return Ok(None);
@@ -592,7 +608,7 @@ impl Stream {
     pub fn each_pending(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
         (from, to): (Id, Id),
         mut visit: impl FnMut(Id, Pending) -> Result<bool, CommandError>,
     ) -> CommandResult {
@@ -616,7 +632,7 @@ impl Stream {
     pub fn consumer_pending_ids(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
         consumer: &[u8],
         from: Id,
         to: Id,
@@ -649,7 +665,7 @@ impl Stream {
     pub fn each_consumer_pending(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
         consumer: &[u8],
         (mut from, to): (Id, Id),
         size_hint: u64,
@@ -699,7 +715,7 @@ mod tests {
             (Some(counters), [&old[..], counted].concat()),
             (Some(partial), [&old[..], counted, uncounted].concat()),
         ] {
-            let group = Group::decode(b"g", &bytes);
+            let group = ConsumerGroup::decode(b"g", &bytes);
             assert_eq!(
                 (group.last, group.read, group.counters),
                 (id(7), Some(9), counters)

@@ -8,7 +8,7 @@ use firn_store::expiry::Expiry;
 use crate::error::{CommandError, CommandResult};
 use crate::object::by_type::descriptor::BAD_DATA;
 use crate::object::part::{PartSize, StreamPosition};
-use crate::storage::stream::group::{Group, Pending};
+use crate::storage::stream::group::{ConsumerGroup, Pending};
 use crate::storage::stream::id::Id;
 use crate::storage::stream::{Stream, read_fields, size_of_fields};
 use crate::txn::Transaction;
@@ -95,7 +95,7 @@ impl Stream {
     fn read_group(
         &self,
         txn: &mut Transaction,
-        group: &Group,
+        group: &ConsumerGroup,
         first: Id,
         size: &mut PartSize,
         part: &mut StreamObject,
@@ -164,7 +164,7 @@ impl Stream {
         stream.added = object.added;
         for (index, given) in object.groups.iter().enumerate() {
             let mut group = match stream.group(txn, &given.name)? {
-                None => Group::new(&given.name, id(given.last), given.read),
+                None => ConsumerGroup::new(&given.name, id(given.last), given.read),
                 // A part may continue the last group of the part before it.
                 Some(group) if index == 0 => group,
                 Some(_) => return Err(BAD_DATA),

@@ -1,7 +1,7 @@
 //! `XDEL`, `XDELEX` and `XACKDEL`: deleting entries by ID.
 
 use firn_kv::storage::stream::Stream;
-use firn_kv::storage::stream::group::Group;
+use firn_kv::storage::stream::group::ConsumerGroup;
 use firn_kv::storage::stream::id::Id;
 use firn_store::cost;
 
@@ -42,7 +42,7 @@ impl References {
         self,
         s: &mut Context,
         stream: &Stream,
-    ) -> Result<Vec<Group>, CommandError> {
+    ) -> Result<Vec<ConsumerGroup>, CommandError> {
         match self {
             Self::Keep => Ok(Vec::new()),
             Self::Delete | Self::Acked => stream.groups(s),
@@ -54,7 +54,7 @@ impl References {
         self,
         s: &mut Context,
         stream: &mut Stream,
-        groups: &mut [Group],
+        groups: &mut [ConsumerGroup],
         id: Id,
     ) -> Result<bool, CommandError> {
         s.spend(groups.len() * cost::ELEMENT)?;

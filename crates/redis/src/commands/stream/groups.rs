@@ -1,6 +1,6 @@
 //! Consumer groups: each entry is delivered to one consumer of a group, which acknowledges it after processing.
 
-use firn_kv::storage::stream::group::{Group, Pending};
+use firn_kv::storage::stream::group::{ConsumerGroup, Pending};
 use firn_kv::storage::stream::id::Id;
 use firn_kv::storage::stream::{Entry, Stream, size_of_fields};
 
@@ -26,7 +26,7 @@ const SEEN_INTERVAL_MS: u64 = 5_000;
 fn touch_consumer(
     s: &mut Context,
     stream: &Stream,
-    group: &mut Group,
+    group: &mut ConsumerGroup,
     name: &[u8],
     is_active: bool,
 ) -> CommandResult {
@@ -45,7 +45,7 @@ fn touch_consumer(
 fn was_seen_recently(
     s: &mut Context,
     stream: &Stream,
-    group: &Group,
+    group: &ConsumerGroup,
     name: &[u8],
 ) -> Result<bool, CommandError> {
     let Some(consumer) = stream.consumer(s, group, name)? else {
@@ -55,7 +55,7 @@ fn was_seen_recently(
 }
 
 /// Writes a group and the metadata of its stream.
-fn store(s: &mut Context, stream: &mut Stream, group: &mut Group) -> CommandResult {
+fn store(s: &mut Context, stream: &mut Stream, group: &mut ConsumerGroup) -> CommandResult {
     stream.save_group(s, group)?;
     stream.store(s)
 }
@@ -74,7 +74,7 @@ fn fetch(
     key: &[u8],
     name: &[u8],
     extra: &str,
-) -> Result<(Stream, Group), CommandError> {
+) -> Result<(Stream, ConsumerGroup), CommandError> {
     let missing = || no_group(key, name, extra);
     let stream = Stream::fetch(s, key)?.ok_or_else(missing)?;
     let group = stream.group(s, name)?.ok_or_else(missing)?;
@@ -139,14 +139,17 @@ pub(crate) fn create(s: &mut Context, args: Args<'_>) -> CommandResult {
             "BUSYGROUP Consumer Group name already exists",
         ));
     }
-    let mut group = Group::new(args.get(3), last, entries_read(read, &stream));
+    let mut group = ConsumerGroup::new(args.get(3), last, entries_read(read, &stream));
     store(s, &mut stream, &mut group)?;
     s.event(notify::STREAM, "xgroup-create", args.get(2));
     s.out.ok();
     Ok(())
 }
 
-fn fetch_for_group(s: &mut Context, args: Args<'_>) -> Result<(Stream, Group), CommandError> {
+fn fetch_for_group(
+    s: &mut Context,
+    args: Args<'_>,
+) -> Result<(Stream, ConsumerGroup), CommandError> {
     let stream = Stream::fetch(s, args.get(2))?.ok_or(NEEDS_STREAM)?;
     let group = stream.group(s, args.get(3))?.ok_or_else(|| {
         command_error_with(format!(
@@ -213,7 +216,7 @@ pub(crate) fn delete_consumer(s: &mut Context, args: Args<'_>) -> CommandResult 
 fn redeliver(
     s: &mut Context,
     stream: &mut Stream,
-    group: &mut Group,
+    group: &mut ConsumerGroup,
     consumer: &[u8],
     after: Id,
     count: u64,
@@ -348,7 +351,7 @@ pub(crate) fn xack(s: &mut Context, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-fn summary(s: &mut Context, stream: &Stream, group: &Group) -> CommandResult {
+fn summary(s: &mut Context, stream: &Stream, group: &ConsumerGroup) -> CommandResult {
     s.out.array(4);
     let Some((first, last)) = stream.pending_bounds(s, group)? else {
         s.out.int(0);

@@ -1,7 +1,7 @@
 //! `XINFO`: introspection of streams, groups and consumers.
 
 use firn_kv::storage::stream::Stream;
-use firn_kv::storage::stream::group::Group;
+use firn_kv::storage::stream::group::ConsumerGroup;
 use firn_kv::storage::stream::id::Id;
 
 use crate::commands::stream::{write_entry, write_range};
@@ -97,7 +97,12 @@ pub(crate) fn stream(s: &mut Context, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-fn write_group_in_full(s: &mut Context, stream: &Stream, group: &Group, max: u64) -> CommandResult {
+fn write_group_in_full(
+    s: &mut Context,
+    stream: &Stream,
+    group: &ConsumerGroup,
+    max: u64,
+) -> CommandResult {
     let all = (Id::ZERO, Id::MAX);
     let mut pending = Vec::new();
     let memory = s.memory();

@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
 use crate::command::coordinator::Coordinator;
 use crate::command::coordinator::queues::{Entry, Footprint, Outcome, Waiting};
-use crate::command::coordinator::run::{Answer, Group};
+use crate::command::coordinator::run::{Answer, SharedCommit};
 
 /// A transaction with more keys or bytes than these runs alone.
 const MAX_KEYS: usize = 64;
@@ -75,7 +75,7 @@ impl Drop for QueuePermit {
 
 impl QueuePermit {
     async fn run_group(self, all: Vec<Waiting>) {
-        let group = Group {
+        let group = SharedCommit {
             members: all.iter().map(|it| it.member.clone()).collect(),
             clients: all.iter().map(|it| Weak::clone(&it.client)).collect(),
             shards: all[0].footprint.shards.clone(),
@@ -129,7 +129,7 @@ impl Coordinator {
             Outcome::Answered(answer) => return *answer,
             Outcome::Alone(permit) => permit,
         };
-        let group = Group {
+        let group = SharedCommit {
             members: vec![member],
             clients: Vec::new(),
             shards: footprint.map(|it| it.shards).unwrap_or_default(),

@@ -62,7 +62,7 @@ pub(super) type Answer = Result<CommandResponse, CommandError>;
 type Answers = Vec<Option<Answer>>;
 
 /// Transactions that commit together. One that watches keys or blocks has a group of its own.
-pub(super) struct Group {
+pub(super) struct SharedCommit {
     /// The transactions. There is at least one.
     pub(super) members: Vec<Coordinated>,
     /// One for each member. It can be upgraded only while that member's client is still waiting.
@@ -72,7 +72,7 @@ pub(super) struct Group {
     pub(super) shards: BTreeSet<ShardId>,
 }
 
-impl Group {
+impl SharedCommit {
     fn is_shared(&self) -> bool {
         self.members.len() > 1
     }
@@ -104,7 +104,7 @@ impl Group {
         }
     }
 
-    /// Whether a fetch goes only to [`Group::shards`].
+    /// Whether a fetch goes only to [`SharedCommit::shards`].
     fn stays_within_shards(&self, need: &Need, reads: &Reads) -> bool {
         match need {
             Need::Entries(ns, keys, _) => keys.iter().all(|key| {
@@ -163,7 +163,7 @@ struct History<'a> {
 
 impl History<'_> {
     /// Called before a wait that may be long. Returns `false` if the members of the group must go on alone instead.
-    fn prepare_long_wait(&mut self, group: &Group) -> bool {
+    fn prepare_long_wait(&mut self, group: &SharedCommit) -> bool {
         if let Some(release_permit) = self.release_permit.take() {
             release_permit();
         }
@@ -176,7 +176,7 @@ impl Coordinator {
     /// `release_permit` is called once queued transactions should stop waiting for that member.
     pub(super) async fn run_rounds(
         self: &Arc<Self>,
-        group: &Group,
+        group: &SharedCommit,
         unblock: &Unblock,
         release_permit: impl FnOnce() + Send,
     ) -> Answers {
@@ -196,7 +196,7 @@ impl Coordinator {
 
     async fn try_until_done(
         self: &Arc<Self>,
-        group: &Group,
+        group: &SharedCommit,
         unblock: &Unblock,
         mut history: History<'_>,
     ) -> Result<Answers> {
@@ -289,7 +289,7 @@ impl Coordinator {
     }
 
     /// The watched keys, and those that the commands declare and may read.
-    fn declared_keys(&self, group: &Group) -> Keys {
+    fn declared_keys(&self, group: &SharedCommit) -> Keys {
         let mut all = BTreeMap::new();
         let mut add = |ns: &ScopedNamespace, key: &[u8]| {
             if self.store.check_size(key, 0).is_ok() {
@@ -343,7 +343,7 @@ impl Coordinator {
     /// Runs one round. Returns the answers for the clients, or an error if the round has written nothing.
     async fn try_transaction(
         self: &Arc<Self>,
-        group: &Group,
+        group: &SharedCommit,
         reads: &Arc<Reads>,
         history: &mut History<'_>,
     ) -> Result<Answers> {
@@ -446,7 +446,7 @@ impl Coordinator {
     /// members must be dissolved.
     async fn attempt_until_complete(
         &self,
-        group: &Group,
+        group: &SharedCommit,
         reads: &Arc<Reads>,
         history: &mut History<'_>,
     ) -> Result<Result<Attempted, CommandError>> {

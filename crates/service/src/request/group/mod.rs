@@ -50,7 +50,7 @@ use crate::service::Service;
 
 /// The calls of one request.
 #[derive(Debug)]
-pub struct Group {
+pub struct CallGroup {
     /// The namespace of the calls that name none.
     pub namespace: String,
     /// The calls. A call that the front end could not parse is an `Err`, which becomes its outcome.
@@ -98,7 +98,7 @@ impl Service {
     /// Prepares the calls of a group. They run while the result is polled.
     ///
     /// The front end has counted one call against the rate limit of `client`. This counts the others.
-    pub fn start_group(&self, group: Group, client: &Client) -> Outcomes {
+    pub fn start_group(&self, group: CallGroup, client: &Client) -> Outcomes {
         let mut progress = Progress::default();
         let mut namespaces = BTreeMap::<String, BTreeMap<Option<ShardId>, Sorted>>::new();
         for (index, call) in group.calls.into_iter().enumerate() {
