@@ -85,13 +85,13 @@ impl History {
 
 /// A group of keys.
 #[derive(Debug)]
-pub(super) struct KeyGroup {
+pub(super) struct KeyFamily {
     number: usize,
     size: u8,
     history: Mutex<History>,
 }
 
-impl KeyGroup {
+impl KeyFamily {
     pub(super) fn new(number: usize, size: u8) -> Arc<Self> {
         Arc::new(Self {
             number,

@@ -18,7 +18,7 @@ use crate::locks::LockClients;
 use crate::phantoms::Phantoms;
 use crate::queues::Queues;
 use crate::shards::accounts;
-use crate::shards::maps::KeyGroup;
+use crate::shards::maps::KeyFamily;
 use crate::shards::renames::{Kind, Renamed};
 use crate::shards::repeats;
 use crate::shards::requests::{Client, Shared};
@@ -92,7 +92,7 @@ impl WorkloadPlan {
     pub fn bounds(&self, elapsed_ms: u128) -> Vec<Bounds> {
         let of = |namespace, keys| Bounds { namespace, keys };
         let groups = self.maps.iter().enumerate();
-        let groups = groups.map(|(number, size)| KeyGroup::new(number, *size).bounds());
+        let groups = groups.map(|(number, size)| KeyFamily::new(number, *size).bounds());
         let mut all: Vec<Bounds> = groups.map(|keys| of(self.namespace, keys)).collect();
         all.push(of(self.namespace, accounts::keys()));
         all.push(of("default", transactions::bounds()));
@@ -139,7 +139,7 @@ pub struct Workload {
     pub started: Instant,
     client: Client,
     tasks: Vec<JoinHandle<()>>,
-    groups: Vec<Arc<KeyGroup>>,
+    groups: Vec<Arc<KeyFamily>>,
     goods: Goods,
     renamed: Option<Arc<Renamed>>,
     counters: Option<CounterClients>,
@@ -198,7 +198,7 @@ impl Workload {
             all.start_extra(*extra).await?;
         }
         for (number, size) in plan.maps.iter().enumerate() {
-            let group = KeyGroup::new(number, *size);
+            let group = KeyFamily::new(number, *size);
             for _ in 0..plan.map_clients {
                 all.tasks
                     .push(tokio::spawn(Arc::clone(&group).run(new_client())));

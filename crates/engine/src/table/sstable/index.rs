@@ -10,8 +10,8 @@
 //!
 //! # In memory
 //!
-//! The first eight bytes of each tail are kept as an order-preserving integer. An [`IndexChunk`] covers eight blocks, with
-//! their integers in one cache line and their offsets in the next. A search descends a static tree, the *pyramid*,
+//! The first eight bytes of each tail are kept as an order-preserving integer. An [`IndexChunk`] covers eight blocks,
+//! with their integers in one cache line and their offsets in the next. A search descends a static tree, the *pyramid*,
 //! whose levels hold every 8th integer, every 64th and so on. The upper levels stay in the CPU caches. Tail bytes
 //! beyond the first eight are compared only to break ties.
 
@@ -403,8 +403,8 @@ impl Index {
     pub(crate) fn estimate_memory_bytes(blocks: usize, stored_bytes: usize) -> usize {
         /// Memory per block, in bytes: 16 in its `IndexChunk`, and its share of the search tree.
         const BLOCK_BYTES: usize = 18;
-        /// The stored size of an index entry that fits entirely into an `IndexChunk`: two lengths and eight bytes of the
-        /// separator's tail. Anything beyond that needs extra memory.
+        /// The stored size of an index entry that fits entirely into an `IndexChunk`: two lengths and eight bytes of
+        /// the separator's tail. Anything beyond that needs extra memory.
         const SHORT_ENTRY_BYTES: usize = 11;
         let long_bytes = stored_bytes.saturating_sub(SHORT_ENTRY_BYTES * blocks);
         let long_ends_bytes = if long_bytes > 0 { 4 * blocks } else { 0 };
