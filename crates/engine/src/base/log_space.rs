@@ -20,9 +20,8 @@ pub enum Headroom {
     Left {
         /// Their total size.
         bytes: u64,
-        /// Puts of this total size fit whenever any do.
-        margin_bytes: u64,
-        /// A put of up to this size that does not fit should wait, because room is being made.
-        awaited_bytes: u64,
+        /// One put of up to this size may be admitted even if it is larger than `bytes`. It then borrows from the part
+        /// of the reserve that is for deletes, and leaves the part for compactions alone.
+        last_put_bytes: u64,
     },
 }

@@ -34,7 +34,8 @@
 //!
 //! # Invariants, and what a crash leaves
 //!
-//! * Puts never use the reserve, and no compaction starts unless its output fits.
+//! * Puts never use the step, and no compaction starts unless its output fits. They leave the rest of the reserve too,
+//!   except for the last put that a cluster admits before it waits.
 //! * Only another program can take the reserve. The ballast keeps a part of it out of that program's reach.
 //! * The account exists only in memory. An open measures the disk before it admits a write.
 
@@ -165,8 +166,8 @@ pub(crate) struct Balance {
     pub(crate) writable_bytes: u64,
     /// Below this size of `writable_bytes`, the store is at its limit.
     pub(crate) margin_bytes: u64,
-    /// The size of the files that the store writes.
-    pub(crate) file_bytes: u64,
+    /// The size of a put that would fit into the part of the reserve that compactions do not need.
+    pub(crate) last_put_bytes: u64,
     /// The size of the deletes that may be admitted without waiting for compactions.
     deletable_bytes: u64,
     /// Whether less than the step is left, because another program has taken it or writes could not be refused.
@@ -224,7 +225,7 @@ impl Ledger {
         Balance {
             writable_bytes,
             margin_bytes: last.file_bytes / SMALL_SHARE,
-            file_bytes: last.file_bytes,
+            last_put_bytes: last.file_bytes / COPIES,
             deletable_bytes: if is_taken {
                 u64::MAX
             } else {

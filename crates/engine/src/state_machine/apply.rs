@@ -629,16 +629,9 @@ impl Applier {
         } else if balance.is_at_limit() {
             Headroom::Pending
         } else {
-            let is_working = log.is_shrinking || self.core.work.lock().is_busy();
-            let is_making_room = balance.room.is_tight && is_working;
             Headroom::Left {
-                awaited_bytes: if is_making_room {
-                    balance.file_bytes
-                } else {
-                    0
-                },
                 bytes: balance.writable_bytes,
-                margin_bytes: balance.margin_bytes,
+                last_put_bytes: balance.last_put_bytes,
             }
         }
     }

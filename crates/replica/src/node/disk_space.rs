@@ -10,8 +10,7 @@
 //! the leader's disk is full and a majority has space, the leader transfers leadership to one of those nodes.
 //!
 //! A node that has no room for puts, but is still compacting or purging, reports the limit [`MAKING_ROOM`]. While that
-//! is the cluster's limit, writes wait in the leader's queue, as they do on a single server. So does a
-//! larger write that does not fit while the leader itself is making room.
+//! is the cluster's limit, writes wait in the leader's queue, as they do on a single server.
 //!
 //! Between two polls the leader admits writes for only a fraction of the free space, and then waits for the next poll.
 //! Other processes can still fill the disk faster. On a full disk the log therefore accepts only what fits in its
@@ -56,8 +55,6 @@ pub(super) struct DiskSpace {
     voter_limits: Mutex<BTreeMap<NodeId, u64>>,
     /// The cluster's write limit, which this node computed as leader or received from the leader.
     cluster_limit: Limit,
-    /// The largest write for which this node is making room.
-    awaited_bytes: AtomicU64,
     /// Bytes that may still be proposed before the next poll.
     write_budget: Limit,
     /// Signalled when the leader has recomputed the limit.
@@ -102,24 +99,6 @@ impl DiskSpace {
         self.voter_limits.lock().get(&voter) == Some(&0)
     }
 
-    fn record_awaited(&self, headroom: Headroom) {
-        let bytes = match headroom {
-            Headroom::Full => 0,
-            Headroom::Pending => u64::MAX,
-            Headroom::Left { awaited_bytes, .. } => awaited_bytes,
-        };
-        self.awaited_bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Whether a write of `bytes` that does not fit should wait for room.
-    fn is_awaited(&self, bytes: usize) -> bool {
-        match self.cluster_limit.get() {
-            0 => false,
-            MAKING_ROOM => true,
-            _ => bytes as u64 <= self.awaited_bytes.load(Ordering::Relaxed),
-        }
-    }
-
     /// Whether a write of `bytes` exceeds the cluster's last known limit.
     pub(super) fn is_too_large(&self, bytes: usize) -> bool {
         bytes as u64 > self.cluster_limit.get()
@@ -145,9 +124,8 @@ fn limit_for(headroom: Headroom) -> u64 {
         Headroom::Pending => MAKING_ROOM,
         Headroom::Left {
             bytes,
-            margin_bytes,
-            ..
-        } => margin_bytes.max(bytes / SAFETY_FACTOR),
+            last_put_bytes,
+        } => last_put_bytes.max(bytes / SAFETY_FACTOR),
     }
 }
 
@@ -189,7 +167,6 @@ impl Inner {
             let is_full = is_full || was_full && planted::is(Bug::StuckDiskFull);
             let local_limit = if is_full { 0 } else { limit_for(headroom) };
             inner.disk_space.local_limit.set(local_limit);
-            inner.disk_space.record_awaited(headroom);
             // On failure the next poll retries.
             let _ = inner.log.set_scarce(inner.machine.is_log_scarce());
             Ok(is_full)
@@ -337,9 +314,10 @@ impl Inner {
 
     /// While room is being made, returns the first write that lacks space to the queue, with all that follow it.
     fn hold_back(&self, pending: &mut Vec<PendingWrite>) {
-        let must_wait =
-            |it: &PendingWrite| self.lacks_space_for(it) && self.disk_space.is_awaited(it.bytes());
-        let Some(first) = pending.iter().position(must_wait) else {
+        if self.disk_space.cluster_limit.get() != MAKING_ROOM {
+            return;
+        }
+        let Some(first) = pending.iter().position(|it| self.lacks_space_for(it)) else {
             return;
         };
         self.queue_again(pending.split_off(first));
