@@ -30,7 +30,7 @@
 //! all of them are deleted.
 //!
 //! **Dropped namespaces.** A drop is a record of its own in the log (kind
-//! [`crate::core::RECORD_DROP`]), with a sequence number:
+//! `RECORD_DROP`), with a sequence number:
 //!
 //! ```text
 //! drop := seqno u64 | namespace varint | name_len varint | name       (little-endian)

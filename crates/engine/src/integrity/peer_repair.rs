@@ -124,7 +124,7 @@ impl RangeView {
     }
 }
 
-/// The outcome of [`refill`].
+/// The outcome of repairing a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepairOutcome {
     /// The table was repaired with this many entries from the peer.

@@ -1,4 +1,4 @@
-//! What a transaction and the executor's [attempt](super::attempt) tell each other, besides reads and writes.
+//! What a transaction and the executor's attempt tell each other, besides reads and writes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -12,7 +12,7 @@
 //! * L1 and below: files are in key order and do not overlap. Within a level, all entries of a user key are in one
 //!   file.
 //! * For every user key, each entry in a level is newer than every entry in a deeper level. (The metadata cannot show
-//!   this; [`crate::compaction::pick`] maintains it.)
+//!   this; `compaction::pick` maintains it.)
 //! * Every blob file that an SSTable refers to is in the version. The edit that removes the last reference to a blob
 //!   file also removes the file from the version.
 //!
@@ -321,7 +321,7 @@ pub struct LevelFile<T = ()> {
     /// The file's metadata in the manifest.
     pub meta: FileMeta,
     /// Set while the file is an input of a running compaction, so that no other compaction picks it.
-    /// [`crate::compaction::run`] sets and clears it under the work lock.
+    /// `compaction::run` sets and clears it under the work lock.
     pub being_compacted: AtomicBool,
     table: OnceLock<T>,
     /// Expiry histogram computed later, if the manifest has none.

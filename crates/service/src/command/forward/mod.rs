@@ -362,7 +362,6 @@ fn settlement_of(id: RequestId) -> Origin {
         delivery: Some(Delivery {
             id: Some(id),
             is_retry: true,
-            ..Delivery::default()
         }),
         only_resolves: true,
         ..Origin::default()
