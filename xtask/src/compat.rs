@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::{
-    Result, cargo_command, file_error, lock, long_tests, root, run, source_files, take_flag,
-    target, tools,
+    Result, cargo_command, file_error, lock, long_tests, run, take_flag, target, tools,
 };
 
 const PREVIOUS_RELEASE: &str = "6e2f328a";
@@ -98,34 +97,10 @@ fn public_api() -> Result {
     check
         .arg("--baseline-root")
         .arg(checkout(PREVIOUS_RELEASE)?);
-    check
-        .arg("--manifest-path")
-        .arg(unhidden_copy()?.join("Cargo.toml"));
     for name in PUBLIC_CRATES {
         check.args(["--package", name]);
     }
     run("public API", &mut check)
-}
-
-/// Copies the working tree below the target directory, without its `#[doc(hidden)]` attributes.
-///
-/// Renamed items keep their old paths as hidden re-exports. `cargo-semver-checks` would report each of those as a
-/// break, and would not compare its fields and methods.
-fn unhidden_copy() -> Result<PathBuf> {
-    let dir = target("compat").join("current");
-    for name in source_files()? {
-        let from = root().join(&name);
-        let to = dir.join(&name);
-        let parent = to.parent().unwrap_or(&dir);
-        fs::create_dir_all(parent).map_err(file_error(parent))?;
-        if name.ends_with(".rs") {
-            let text = fs::read_to_string(&from).map_err(file_error(&from))?;
-            fs::write(&to, text.replace("#[doc(hidden)]", "")).map_err(file_error(&to))?;
-        } else {
-            fs::copy(&from, &to).map_err(file_error(&to))?;
-        }
-    }
-    Ok(dir)
 }
 
 /// The absolute path of the `given` binary, or of one built from the commit.
