@@ -5,9 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::{
-    Result, cargo_command, file_error, lock, long_tests, run, take_flag, target, tools,
-};
+use crate::{Result, cargo_command, file_error, lock, long_tests, run, take_flag, target, tools};
 
 const PREVIOUS_RELEASE: &str = "6e2f328a";
 

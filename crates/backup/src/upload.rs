@@ -95,16 +95,6 @@ pub enum Replacing {
     Forbidden,
 }
 
-/// Finds the files and chunks that an upload can reuse: those in the newest base and the partial file list of `chain`
-/// and of the newest chains of the same shard. Chunks that are missing from the destination or archived are left out,
-/// so that they are uploaded again.
-///
-/// # Errors
-/// The destination failed.
-pub fn find_uploaded(repository: &Repository, chain: &str, now_ms: u64) -> Result<Uploaded> {
-    Ok(take_inventory(repository, chain, now_ms)?.uploaded)
-}
-
 /// What an upload knows about the chunks in the destination.
 struct Inventory {
     uploaded: Uploaded,
@@ -113,6 +103,9 @@ struct Inventory {
     archived: HashSet<ChunkId>,
 }
 
+/// Finds the files and chunks that an upload can reuse: those in the newest base and the partial file list of `chain`
+/// and of the newest chains of the same shard. Chunks that are missing from the destination or archived are left out,
+/// so that they are uploaded again.
 fn take_inventory(repository: &Repository, chain: &str, now_ms: u64) -> Result<Inventory> {
     let mut uploaded = Uploaded::default();
     let chains = catalog::chains(repository)?;

@@ -937,12 +937,6 @@ impl Db {
         Watch::open_without_copies(self.core(), from)
     }
 
-    /// Whether the database uses an external log, as the state machine of a cluster node.
-    #[doc(hidden)]
-    pub fn knows_another_log(&self) -> bool {
-        self.core().external.is_some()
-    }
-
     /// The oldest version that a watch can begin at now.
     ///
     /// ```

@@ -465,12 +465,6 @@ impl Core {
             .store(micros(until), Ordering::Relaxed);
     }
 
-    /// Locks the commit mutex directly, and may yield the CPU while it waits. The engine itself uses `commit_lock`,
-    /// which never yields the CPU.
-    pub fn lock_commit(&self) -> MutexGuard<'_, CommitState> {
-        self.commit.lock()
-    }
-
     /// Makes a tree's active memtable immutable. The caller holds the commit lock. Returns whether there is a memtable
     /// to flush.
     ///

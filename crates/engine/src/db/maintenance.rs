@@ -158,15 +158,6 @@ impl Db {
         checkpoint::copy(self.core(), dir)
     }
 
-    /// Like [`Db::checkpoint_version`], for a caller that already has all writes from version `since` on. If those
-    /// include every write after its last flush, a cluster node copies the flushed state instead of flushing again, and
-    /// also returns that state's time in Unix milliseconds.
-    #[doc(hidden)]
-    pub fn checkpoint_since(&self, dir: &Path, since: SeqNo) -> Result<(SeqNo, Option<u64>)> {
-        self.check_can_checkpoint()?;
-        checkpoint::copy_since(self.core(), dir, since)
-    }
-
     /// Checks all checksums and invariants while the database is in use. Corruption is listed in the report, and
     /// the listener is notified of each damaged file. An error means that the check itself could not run.
     ///

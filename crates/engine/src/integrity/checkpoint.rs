@@ -33,22 +33,6 @@ pub(crate) fn copy(core: &Arc<Core>, dir: &Path) -> Result<SeqNo> {
     Ok(create_checkpoint(core, dir, true, false)?.last_seqno)
 }
 
-/// Like [`copy`], but avoids a flush if the SSTables already hold every write before version `since`. That is possible
-/// only with an external log, where all memtables are flushed together at a *cut*. The copy then holds the state at the
-/// last cut, and the cut's time is returned in Unix milliseconds.
-pub(crate) fn copy_since(
-    core: &Arc<Core>,
-    dir: &Path,
-    since: SeqNo,
-) -> Result<(SeqNo, Option<u64>)> {
-    let is_recent_enough = |cut: SeqNo| cut > SeqNo::ZERO && since.0 <= cut.0 + 1;
-    if core.external.is_none() || !is_recent_enough(core.versions.last_seqno()) {
-        return Ok((copy(core, dir)?, None));
-    }
-    let pinned = create_checkpoint(core, dir, false, false)?;
-    Ok((pinned.last_seqno, pinned.time_ms))
-}
-
 /// Like [`copy`], but with an external log the copy keeps its position in that log, which is returned. Entries applied
 /// since the last cut are included only if `flush_first` is set.
 pub(crate) fn checkpoint(
@@ -76,9 +60,7 @@ fn create_checkpoint(
     }
     let mut pinned = pin(core, flush_first)?;
     if !with_position {
-        let state = pinned.position.take().and_then(|at| at.applied_state);
-        let state = state.as_deref().and_then(AppliedState::decode);
-        pinned.time_ms = state.map(|state| state.time_ms);
+        pinned.position = None;
     }
     let scratch = ScratchDir::create(&core.env.fs, &sibling(dir, ".partial"))?;
     let partial = scratch.path();
@@ -101,9 +83,6 @@ struct Pinned {
     last_seqno: SeqNo,
     /// The Raft log position and the next namespace ID, if the copy continues that log.
     position: Option<VersionEdit>,
-    /// For the copy of a replica that does not keep its log position: the time of the copied state, in Unix
-    /// milliseconds.
-    time_ms: Option<u64>,
 }
 
 /// Resumes flushing when dropped, also after an error.
@@ -142,7 +121,6 @@ fn pin(core: &Arc<Core>, flush_first: bool) -> Result<Pinned> {
         trees: trees.iter().map(levels).collect(),
         last_seqno: cut,
         position: None,
-        time_ms: None,
     })
 }
 
@@ -173,7 +151,6 @@ fn pin_external(core: &Arc<Core>, external: &External, flush_first: bool) -> Res
             next_namespace: Some(versions.next_namespace()),
             ..VersionEdit::default()
         }),
-        time_ms: None,
     })
 }
 

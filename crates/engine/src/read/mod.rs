@@ -493,19 +493,7 @@ impl Core {
         Ok(Value::from(value))
     }
 
-    /// Opens a scan of `state` at `snapshot`. The scan keeps `state` alive.
-    pub fn scan_at(
-        self: &Arc<Self>,
-        tree: &Arc<Tree>,
-        state: Arc<TreeState>,
-        snapshot: SeqNo,
-        pin: Option<SeqNo>,
-        options: ScanOptions,
-    ) -> Result<Scan> {
-        self.scan_holding(tree, state, snapshot, Holds { pin, owner: None }, options)
-    }
-
-    /// Like [`scan_at`](Self::scan_at), for a scan that may also keep the database open.
+    /// Opens a scan of `state` at `snapshot`. The scan keeps `state` alive, and may also keep the database open.
     pub(crate) fn scan_holding(
         self: &Arc<Self>,
         tree: &Arc<Tree>,
@@ -519,7 +507,7 @@ impl Core {
             .inspect_err(|e| self.note_error(e))
     }
 
-    /// Like [`scan_at`](Self::scan_at), but also returns expired entries.
+    /// Like `scan_holding`, but also returns expired entries.
     pub fn scan_regardless(
         self: &Arc<Self>,
         tree: &Arc<Tree>,

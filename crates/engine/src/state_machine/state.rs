@@ -384,12 +384,7 @@ impl External {
         self.inner.lock().flushing = false;
     }
 
-    /// Whether a pending cut may be flushed.
-    pub fn has_due(&self) -> bool {
-        self.inner.lock().due().is_some()
-    }
-
-    /// Like [`has_due`](Self::has_due), for cuts that end at or before `last`.
+    /// Whether a pending cut that ends at or before `last` may be flushed.
     pub(crate) fn has_due_up_to(&self, last: SeqNo) -> bool {
         let inner = self.inner.lock();
         inner.due().is_some_and(|cut| cut.last_seqno <= last)
