@@ -47,7 +47,7 @@ fn escape_controls(text: &str) -> String {
 /// through the logger, so that a blocked stderr does not block the caller.
 pub(crate) fn warn(message: fmt::Arguments<'_>) {
     let line = escape_controls(&format!("{message}\n"));
-    if !firn_server::logging::print_stderr(&line) {
+    if !firn_server::telemetry::logging::print_stderr(&line) {
         let _ = io::stderr().lock().write_all(line.as_bytes());
     }
 }

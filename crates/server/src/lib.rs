@@ -47,7 +47,3 @@ mod store_time;
 pub mod task_health;
 mod tasks;
 pub mod telemetry;
-
-// Former paths, for other crates only.
-#[doc(hidden)]
-pub use telemetry::{health, logging, metrics};

@@ -86,10 +86,6 @@ pub(crate) use self::admin::AdminCall;
 pub use self::network::{Network, NetworkBuilder};
 pub use firn_cluster::{FIRST_NODE, identity};
 
-// Re-exports under their former paths, which only other crates should use.
-#[doc(hidden)]
-pub use super::serve::{bootstrap, join};
-
 /// Returns the TCP network described by `config`.
 pub fn network_builder(config: &Config) -> network::TcpNetworkBuilder {
     network::TcpNetworkBuilder::new(config)

@@ -19,7 +19,3 @@ pub mod logging;
 pub mod metrics;
 pub(crate) mod migrations;
 pub(crate) mod shard_health;
-
-// A former path, for other crates only.
-#[doc(hidden)]
-pub use crate::task_health;

@@ -1,6 +1,6 @@
 //! The state that a follower stores in the target, as JSON.
 //!
-//! It stays compatible with release 0.1.2: each newer field has a default, and that release ignores unknown fields.
+//! Each field that release 0.1.2 did not store has a default.
 
 use std::collections::BTreeSet;
 
@@ -18,9 +18,6 @@ pub(crate) struct Position {
     pub(crate) db: u64,
     /// The function libraries that came from the source.
     pub(crate) libraries: BTreeSet<String>,
-    /// Whether Valkey wrote the snapshot that the stream continues. Only release 0.1.2 reads this.
-    #[serde(default)]
-    pub(crate) is_from_valkey: bool,
     #[serde(default)]
     pub(crate) documents: LastRead,
 }

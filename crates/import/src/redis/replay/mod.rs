@@ -389,7 +389,6 @@ impl<'a, D: Destination> Replayer<'a, D> {
         }
         self.dialect = properties.dialect;
         self.position.db = properties.stream_db;
-        self.position.is_from_valkey = properties.dialect == Dialect::Valkey;
         Ok(properties)
     }
 
