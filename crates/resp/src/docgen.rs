@@ -33,6 +33,49 @@ const GROUPS: &[(&str, &str)] = &[
     ("firn", "FirnDB extensions"),
 ];
 
+/// The commands of Redis whose summaries say something about FirnDB that `redis-differences.md` does not. The page
+/// describes these, and the commands that Redis lacks. It only lists the others.
+const DESCRIBED: &[&str] = &[
+    "unlink",
+    "touch",
+    "keys",
+    "restore",
+    "object|idletime",
+    "object|refcount",
+    "object|freq",
+    "wait",
+    "waitaof",
+    "script|flush",
+    "script|debug",
+    "function|stats",
+    "function|kill",
+    "select",
+    "auth",
+    "client|no-evict",
+    "client|no-touch",
+    "flushdb",
+    "memory|purge",
+    "module|list",
+    "lolwut",
+    "config|rewrite",
+    "config|resetstat",
+    "latency|latest",
+    "latency|history",
+    "latency|reset",
+    "role",
+    "bgrewriteaof",
+    "lastsave",
+    "debug",
+    "acl|setuser",
+    "acl|load",
+    "acl|save",
+    "spublish",
+    "readonly",
+    "readwrite",
+    "cluster|slots",
+    "cluster|shards",
+];
+
 const HEAD: &str = include_str!("page.md");
 
 /// The documented commands: all except containers that require a subcommand.
@@ -66,6 +109,66 @@ fn missing_commands() -> String {
     table
 }
 
+/// Whether the page leaves the description of a command to the documentation of Redis.
+fn is_standard(command: &Command) -> bool {
+    !DESCRIBED.contains(&command.name) && redis_commands().any(|(_, name)| name == command.name)
+}
+
+/// The permission of a command. The page says once that it is on the keys, unless a row names something else.
+fn permission(command: &Command) -> String {
+    need(command).to_string().replace(" on the keys", "")
+}
+
+/// The keywords in a command's syntax, each once and as code.
+fn options(command: &Command) -> String {
+    let mut keywords: Vec<String> = Vec::new();
+    for word in command.syntax.split([' ', '[', ']', '|']) {
+        let keyword = format!("`{word}`");
+        if word.starts_with(char::is_uppercase) && !keywords.contains(&keyword) {
+            keywords.push(keyword);
+        }
+    }
+    keywords.join(", ")
+}
+
+/// A table of a group's standard commands, if it has any. Commands with equal options and permissions share a row.
+fn standard_commands(group: &str) -> String {
+    let mut rows: Vec<(Vec<String>, String)> = Vec::new();
+    for command in commands().filter(|command| command.group == group && is_standard(command)) {
+        let name = format!("`{}`", command.name.to_uppercase().replace('|', " "));
+        let cells = format!("{} | {}", options(command), permission(command));
+        match rows.iter().position(|row| row.1 == cells) {
+            Some(index) => rows[index].0.push(name),
+            None => rows.push((vec![name], cells)),
+        }
+    }
+    if rows.is_empty() {
+        return String::new();
+    }
+    let mut table = String::from("\n| Commands | Options | Permission |\n|---|---|---|\n");
+    for (names, cells) in rows {
+        let _ = writeln!(table, "| {} | {cells} |", names.join(", "));
+    }
+    table
+}
+
+/// A table of a group's other commands, if it has any, with the syntax and the summary of each.
+fn described_commands(group: &str) -> String {
+    let mut rows = String::new();
+    for command in commands().filter(|command| command.group == group && !is_standard(command)) {
+        let name = command.name.to_uppercase().replace('|', " ");
+        let syntax = command.syntax.replace('|', "\\|");
+        let space = if syntax.is_empty() { "" } else { " " };
+        let need = permission(command);
+        let summary = command.summary;
+        let _ = writeln!(rows, "| `{name}{space}{syntax}` | {need} | {summary} |");
+    }
+    if rows.is_empty() {
+        return rows;
+    }
+    format!("\n| Command | Permission | Description |\n|---|---|---|\n{rows}")
+}
+
 /// Renders the page.
 pub fn page() -> String {
     let listed_version = REDIS_COMMANDS.split_whitespace().nth(2).unwrap_or_default();
@@ -79,19 +182,9 @@ pub fn page() -> String {
         )
         .replace("IGNORED_PARAMETERS", &name_list(config::ignored_names()));
     for (group, title) in GROUPS {
-        let _ = write!(
-            page,
-            "\n### {title}\n\n| Command | Permission | Description |\n|---|---|---|\n"
-        );
-        for command in commands().filter(|c| c.group == *group) {
-            let name = command.name.to_uppercase().replace('|', " ");
-            let syntax = command.syntax.replace('|', "\\|");
-            let space = if syntax.is_empty() { "" } else { " " };
-            // The page says once that a permission is on the keys, unless a row names something else.
-            let need = need(command).to_string().replace(" on the keys", "");
-            let summary = command.summary;
-            let _ = writeln!(page, "| `{name}{space}{syntax}` | {need} | {summary} |");
-        }
+        let _ = writeln!(page, "\n### {title}");
+        page.push_str(&standard_commands(group));
+        page.push_str(&described_commands(group));
     }
     page
 }
@@ -135,6 +228,9 @@ mod tests {
 
     #[test]
     fn the_page_is_fresh_and_complete() {
+        for name in DESCRIBED {
+            assert!(commands().any(|command| command.name == *name), "{name}");
+        }
         for command in COMMANDS.rows {
             assert!(
                 GROUPS.iter().any(|(group, _)| *group == command.group),
