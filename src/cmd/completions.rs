@@ -173,6 +173,24 @@ fn row_of(arg: &Arg) -> std::result::Result<String, std::fmt::Error> {
     Ok(text)
 }
 
+/// Names for the runs of shared options that many commands take. A run may contain the name of an earlier one.
+const OPTION_SETS: [(&str, &str); 4] = [
+    (
+        "*credentials*",
+        "`--ca`, `--cert`, `--cert-key`, `--user`, `--password-file`, `--token-file`",
+    ),
+    (
+        "*store*",
+        "`--server`, `--data-dir`, `--ns`, `--memory`, `--no-direct-routing`, *credentials*",
+    ),
+    ("*range*", "`--prefix`, `--start`, `--end`, `--include-end`"),
+    (
+        "*source*",
+        "`--source-password-file`, `--source-ca`, `--source-name`, `--source-pin`, `--source-cert`, \
+         `--source-cert-key`, `--source-alias`, `--one-shard`",
+    ),
+];
+
 /// The table rows of the options that several commands have, by their names.
 struct SharedOptions(BTreeMap<String, String>);
 
@@ -203,6 +221,11 @@ impl SharedOptions {
             "\n## Shared options\n\nEach command below names those that it takes.\n\n| | |\n|---|---|"
         )?;
         out.extend(self.0.values().map(String::as_str));
+        writeln!(out, "\nA name in italics stands for a set of them:\n")?;
+        writeln!(out, "| Set | Options |\n|---|---|")?;
+        for (name, options) in OPTION_SETS {
+            writeln!(out, "| {name} | {options} |")?;
+        }
         Ok(())
     }
 }
@@ -245,11 +268,11 @@ fn section(
         writeln!(out, "| | |\n|---|---|\n{rows}")?;
     }
     if !shared_names.is_empty() {
-        writeln!(
-            out,
-            "[Shared options](#shared-options): {}.",
-            shared_names.join(", ")
-        )?;
+        let mut names = shared_names.join(", ");
+        for (name, options) in OPTION_SETS {
+            names = names.replace(options, name);
+        }
+        writeln!(out, "[Shared options](#shared-options): {names}.")?;
     }
     if let Some(examples) = command.get_after_help() {
         writeln!(out, "\n```\n{examples}\n```")?;
