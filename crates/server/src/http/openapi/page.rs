@@ -7,6 +7,19 @@ use crate::http::openapi::operations::{OPERATIONS, has_namespaced_route, need};
 use crate::http::openapi::parameters::PARAMETERS;
 use crate::http::openapi::schemas::schemas;
 
+/// The permission of most routes, which the page states once.
+const USUAL_PERMISSION: &str = "`admin` everywhere";
+
+/// The replies that many routes have. The page explains them once, and a route names only their statuses.
+const COMMON_REPLIES: [(u16, &str); 3] = [
+    (409, "The store is not sharded."),
+    (422, "The idempotency key belongs to a different request."),
+    (
+        503,
+        "This node cannot pass the request to a leader. Retry, at the address in `leader` if set.",
+    ),
+];
+
 /// The page `docs/reference/http.md`.
 pub fn http_page() -> String {
     let mut page = String::from(include_str!("introduction.txt"));
@@ -14,6 +27,13 @@ pub fn http_page() -> String {
     page.push_str(
         "Unless a reply names another body, that of an error is a [`Problem`](#problem).\n\n",
     );
+    page.push_str(&format!(
+        "A route that names no permission needs {USUAL_PERMISSION}. These replies are common to several routes:\n\n"
+    ));
+    for (status, help) in COMMON_REPLIES {
+        page.push_str(&format!("- {status}: {help}\n"));
+    }
+    page.push('\n');
     for operation in OPERATIONS {
         let namespaced_path = if has_namespaced_route(operation.path) {
             " (also under `/v1/ns/{ns}`)"
@@ -30,7 +50,9 @@ pub fn http_page() -> String {
             "/v1/command" => "that of each command".to_owned(),
             _ => need(operation).to_string(),
         };
-        page.push_str(&format!("Permission: {permission}.\n\n"));
+        if permission != USUAL_PERMISSION {
+            page.push_str(&format!("Permission: {permission}.\n\n"));
+        }
         if !operation.parameters.is_empty() {
             let names: Vec<_> = operation
                 .parameters
@@ -43,6 +65,10 @@ pub fn http_page() -> String {
             page.push_str(&format!("Body: {}.\n\n", body_name(body)));
         }
         for (status, help, body) in operation.replies {
+            if COMMON_REPLIES.contains(&(*status, *help)) {
+                page.push_str(&format!("- {status}: [Common](#routes).\n"));
+                continue;
+            }
             // The introduction to the routes says that an error has a `Problem`.
             let body = if body.is_empty() || *body == "Problem" {
                 String::new()
@@ -64,9 +90,12 @@ pub fn http_page() -> String {
     page
 }
 
-/// The section that lists the fields of each JSON body.
+/// The section that lists the fields of each JSON body. It leaves plain types to `/openapi.json`.
 fn bodies() -> String {
-    let mut section = String::from("\n## Bodies\n\nRequired fields are in bold.\n");
+    let mut section = String::from(
+        "\n## Bodies\n\nRequired fields are in bold. A field without a type is a string, an integer or a boolean; \
+         `/openapi.json` says which.\n",
+    );
     for (name, schema) in schemas().as_object().into_iter().flatten() {
         section.push_str(&format!("\n### {name}\n\n"));
         if let Some(example) = example_of(name) {
@@ -76,14 +105,19 @@ fn bodies() -> String {
             section.push_str(&format!("Type: {}.\n", type_name(schema)));
             continue;
         };
-        section.push_str("| Field | Type |\n|---|---|\n");
+        let mut items: Vec<String> = Vec::new();
         for (field, kind) in fields {
             let mut required_fields = schema["required"].as_array().into_iter().flatten();
             let is_required = required_fields.any(|required| required == field);
             let bold = if is_required { "**" } else { "" };
             let kind = type_name(kind);
-            section.push_str(&format!("| {bold}`{field}`{bold} | {kind} |\n"));
+            if matches!(kind.as_str(), "string" | "integer" | "boolean") {
+                items.push(format!("{bold}`{field}`{bold}"));
+            } else {
+                items.push(format!("{bold}`{field}`{bold} ({kind})"));
+            }
         }
+        section.push_str(&format!("Fields: {}.\n", items.join(", ")));
     }
     section
 }
