@@ -90,12 +90,9 @@ pub fn http_page() -> String {
     page
 }
 
-/// The section that lists the fields of each JSON body. It leaves plain types to `/openapi.json`.
+/// The section that lists the fields of each JSON body.
 fn bodies() -> String {
-    let mut section = String::from(
-        "\n## Bodies\n\nRequired fields are in bold. A field without a type is a string, an integer or a boolean; \
-         `/openapi.json` says which.\n",
-    );
+    let mut section = String::from("\n## Bodies\n\nRequired fields are in bold.\n");
     for (name, schema) in schemas().as_object().into_iter().flatten() {
         section.push_str(&format!("\n### {name}\n\n"));
         if let Some(example) = example_of(name) {
@@ -105,19 +102,14 @@ fn bodies() -> String {
             section.push_str(&format!("Type: {}.\n", type_name(schema)));
             continue;
         };
-        let mut items: Vec<String> = Vec::new();
+        section.push_str("| Field | Type |\n|---|---|\n");
         for (field, kind) in fields {
             let mut required_fields = schema["required"].as_array().into_iter().flatten();
             let is_required = required_fields.any(|required| required == field);
             let bold = if is_required { "**" } else { "" };
             let kind = type_name(kind);
-            if matches!(kind.as_str(), "string" | "integer" | "boolean") {
-                items.push(format!("{bold}`{field}`{bold}"));
-            } else {
-                items.push(format!("{bold}`{field}`{bold} ({kind})"));
-            }
+            section.push_str(&format!("| {bold}`{field}`{bold} | {kind} |\n"));
         }
-        section.push_str(&format!("Fields: {}.\n", items.join(", ")));
     }
     section
 }
