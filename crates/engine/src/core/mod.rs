@@ -33,7 +33,7 @@ use arc_swap::ArcSwap;
 use firn_io::Env;
 use firn_io::exec::{Priority, Urgency};
 use firn_io::wal::{Log, Lsn};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 use crate::base::error::{Error, Result};
 use crate::base::event::{Event, Observer};

@@ -23,7 +23,7 @@ use crate::base::filenames;
 use crate::base::key::{NamespaceId, SeqNo};
 use crate::compaction::scheduler;
 use crate::core::Core;
-use crate::state_machine::state::{AppliedState, External};
+use crate::state_machine::state::External;
 use crate::tree::version::edit::{Op, VersionEdit};
 use crate::tree::{Levels, Tree};
 

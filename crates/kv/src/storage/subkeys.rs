@@ -24,8 +24,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Puts the hidden namespace with the subkeys of the selected database into `subkey_namespace_cache`, or `None` if
-    /// it does not exist.
+    /// Puts the hidden namespace with the subkeys of the selected database into the cache, or `None` if it does not
+    /// exist.
     #[inline]
     fn cache_subkey_namespace(&mut self) -> CommandResult {
         let id = self.ns.id();
