@@ -50,6 +50,7 @@ use crate::observation::Observation;
 use crate::receipts::Label;
 use crate::request_id::RequestId;
 use crate::shard::apply::StepWrite;
+use crate::shard::rows;
 use crate::shard::{Causes, Step};
 
 /// Maximum size, in bytes, of a write that stores values and is still accepted on a full disk (see
@@ -389,11 +390,11 @@ impl Write {
     }
 
     /// Whether the write only deletes, apart from the [small results](full_disk) that make it safe to repeat, or
-    /// creates a namespace for such results.
+    /// creates a system namespace. Removals need some of those, and their number is bounded.
     fn only_deletes(&self, db: &Db) -> bool {
         let parsed = match self.parse() {
             Some(Parsed::Drop(_)) => return true,
-            Some(Parsed::Create(name)) => return full_disk::RESULT_NAMESPACES.contains(&name),
+            Some(Parsed::Create(name)) => return rows::is_system(name),
             Some(parsed) => parsed,
             None => return false,
         };

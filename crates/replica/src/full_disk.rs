@@ -15,12 +15,10 @@ pub const RESULT_BYTES_PER_DELETE: usize = 4 << 10;
 /// Maximum bytes of stored results in one batch, however many deletes it has.
 const MAX_RESULT_BYTES: usize = 128 << 10;
 
-/// The namespaces that hold the results of idempotent and of forwarded requests.
-pub(crate) const RESULT_NAMESPACES: [&str; 2] = [results::NAMESPACE, REPLY_NAMESPACE];
-
 /// Whether a batch for `db` only deletes, apart from small results of idempotent or forwarded requests.
 pub fn accepts(db: &Db, batch: BatchReader<'_>) -> bool {
-    let result_namespaces = RESULT_NAMESPACES.map(|name| db.namespace(name).ok().map(|it| it.id()));
+    let result_namespaces =
+        [results::NAMESPACE, REPLY_NAMESPACE].map(|name| db.namespace(name).ok().map(|it| it.id()));
     let mut allowed_bytes = 0;
     let mut result_bytes = 0;
     for operation in batch.operations() {

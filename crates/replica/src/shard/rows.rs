@@ -39,6 +39,13 @@ pub const COPIED_NAMESPACES: [&str; 5] = [
     "\u{1}scripts",
 ];
 
+/// Whether `name` is that of a system namespace. Clients can neither create nor see one, because their namespace names
+/// cannot contain control characters.
+#[inline]
+pub fn is_system(name: &str) -> bool {
+    name.starts_with(char::is_control)
+}
+
 const VERSION: u8 = 1;
 
 /// The key of the [`SelfRow`].

@@ -39,6 +39,7 @@ use firn_engine::{
 use firn_io::lead::Lead;
 use firn_replica::index_marks::Coverage;
 use firn_replica::node::{CallHandler, WriteGate, WriteHold};
+pub use firn_replica::shard::rows::is_system;
 use firn_replica::shard::{Fence, ShardView};
 use firn_replica::{Error as ReplicaError, NodeId, Outcome, ReadLevel, Replicator, Write, Written};
 
@@ -388,13 +389,6 @@ impl ScopedNamespace {
     pub fn need(&self, right: Right, key: &[u8]) -> Result<()> {
         self.scope.need(right, key)
     }
-}
-
-/// Whether `name` is that of a system namespace. Clients can neither create nor see one, because their namespace names
-/// cannot contain control characters.
-#[inline]
-pub fn is_system(name: &str) -> bool {
-    name.starts_with(char::is_control)
 }
 
 impl Backend {
