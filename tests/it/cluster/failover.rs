@@ -486,7 +486,14 @@ fn fill_disk(cluster: &mut Cluster, load: &Load, phase: Duration) {
         let ballast = cluster.dir(full).join("ballast");
         let mut file = std::fs::File::create(&ballast).unwrap();
         let block = vec![1_u8; 1 << 20];
-        while std::io::Write::write_all(&mut file, &block).is_ok() {}
+        let mut fill = || while std::io::Write::write_all(&mut file, &block).is_ok() {};
+        // The node gives up its ballast and its log, and could go on with that space. So take that too.
+        until("the disk does not fill", || {
+            fill();
+            let is_full = cluster.nodes[full].readiness().contains("disk");
+            (is_full && cluster.leader() != full).then_some(())
+        });
+        fill();
         drop(file);
         load.must_progress("a disk is full");
         std::thread::sleep(phase);
@@ -870,7 +877,6 @@ mod privileged {
         };
         let mut cluster = Cluster::on_loopback();
         cluster.mount_disks("128m");
-        cluster.add_flags(&["--cluster-log-bytes", "16MiB"]);
         cluster.start_all();
         for round in 0..2 {
             for key in 0..KEYS {
