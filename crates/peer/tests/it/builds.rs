@@ -41,10 +41,12 @@ async fn a_node_of_an_older_release_is_refused_until_it_is_upgraded() {
 
 #[tokio::test]
 async fn an_outdated_node_gets_only_pings_and_is_told_why() {
-    let (new, old) = (TestPeer::new(options(1)), TestPeer::new(options(2)));
+    let new = TestPeer::new(options(1));
+    let old = TestPeer::new(options(2));
     let (new_address, _) = new.serve("127.0.0.1:0", echo()).await;
     let (old_address, _) = old.serve("127.0.0.1:0", echo()).await;
-    let (to_new, to_old) = (peer(1, &new_address), peer(2, &old_address));
+    let to_new = peer(1, &new_address);
+    let to_old = peer(2, &old_address);
     old.call_peer(&to_new, Class::Log, b"x").await.unwrap();
 
     new.peers

@@ -189,10 +189,8 @@ impl Inner {
             return self.tasks.report(CLOCK_OFFSET, TaskEvent::Succeeded);
         }
         let (sender, receiver) = oneshot::channel();
-        let (clock_offset, tasks) = (
-            Arc::clone(&self.timestamps.clock_offset),
-            self.tasks.clone(),
-        );
+        let clock_offset = Arc::clone(&self.timestamps.clock_offset);
+        let tasks = self.tasks.clone();
         let job = move || {
             tasks.record(CLOCK_OFFSET, &clock_offset.save(wall_ms, time_ms));
             let _ = sender.send(());

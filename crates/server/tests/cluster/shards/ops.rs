@@ -448,7 +448,8 @@ async fn add_explains_what_is_wrong_with_the_address() {
     let other_address = other.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         let body = "<h1>Not found</h1>";
-        let (mut stream, mut request) = (other.accept().await.unwrap().0, Vec::new());
+        let (mut stream, _) = other.accept().await.unwrap();
+        let mut request = Vec::new();
         while !request.ends_with(b"null") {
             assert!(stream.read_buf(&mut request).await.unwrap() > 0);
         }
