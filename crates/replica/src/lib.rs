@@ -56,7 +56,8 @@
 //! `observation`, `condition_keys`, `index_marks`, `shard`, `full_disk`, `command`, `history`, `digest`, `comparison`,
 //! `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`, `version_gap`, `machine`, `adopt`,
 //! `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::election_backoff`,
-//! `raft::log`, `raft::machine`, `raft::learners`, `raft::lease`, `raft::net`, `replicator`, `node`.
+//! `raft::log`, `raft::machine`, `raft::learners`, `raft::lease`, `raft::snapshot_transfers`, `raft::net`,
+//! `replicator`, `node`.
 
 #![deny(missing_docs)]
 

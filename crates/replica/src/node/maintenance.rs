@@ -14,7 +14,8 @@ use crate::message::{Request, Response};
 use crate::node::monitoring::{MAINTENANCE, SNAPSHOT_SEND};
 use crate::node::{Inner, MAINTENANCE_INTERVAL, NO_TERM};
 use crate::raft::learners::Learners;
-use crate::raft::net::{RecoveredPeers, SnapshotTransfers};
+use crate::raft::net::RecoveredPeers;
+use crate::raft::snapshot_transfers::SnapshotTransfers;
 use crate::replicator::{Role, Status};
 
 /// A leader without a quorum alternates between sending and staying silent for this many rounds each. A round is half

@@ -17,6 +17,7 @@ pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod net;
 pub(crate) mod rt;
+pub(crate) mod snapshot_transfers;
 pub(crate) mod watch;
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! openraft's network traits, implemented on [`Transport`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -41,6 +41,7 @@ use crate::raft::config::{
 use crate::raft::learners::{InFlightBytes, Learners};
 use crate::raft::lease::LeaseDemand;
 use crate::raft::machine::RaftSnapshot;
+use crate::raft::snapshot_transfers::SnapshotTransfers;
 use crate::transfer::{Sender, TransferOptions};
 use crate::transport::{Class, Peer, Transport, TransportError};
 use crate::types::{Member, NodeId};
@@ -136,49 +137,6 @@ impl RecoveredPeers {
                 return nodes;
             }
             self.notify.notified().await;
-        }
-    }
-}
-
-/// The state of outgoing snapshot transfers.
-#[derive(Debug, Default)]
-pub(crate) struct SnapshotTransfers {
-    /// Transfers in progress: the last index of the snapshot, by target node.
-    running: Mutex<BTreeMap<NodeId, u64>>,
-    /// The nodes whose last snapshot transfer failed. The value is the error, or `None` once it has been reported.
-    pub(crate) failed: Mutex<BTreeMap<NodeId, Option<String>>>,
-}
-
-impl SnapshotTransfers {
-    /// Returns all transfers in progress.
-    pub(crate) fn all(&self) -> BTreeMap<NodeId, u64> {
-        self.running.lock().clone()
-    }
-
-    /// Registers a transfer until the returned guard is dropped.
-    fn begin(&self, to: NodeId, last: u64) -> impl Drop + '_ {
-        self.running.lock().insert(to, last);
-        TransferGuard {
-            transfers: self,
-            to,
-            last,
-        }
-    }
-}
-
-/// Guard that removes a transfer from [`SnapshotTransfers`].
-struct TransferGuard<'s> {
-    transfers: &'s SnapshotTransfers,
-    to: NodeId,
-    last: u64,
-}
-
-impl Drop for TransferGuard<'_> {
-    fn drop(&mut self) {
-        // A newer transfer may have replaced this one, if leadership was lost and regained.
-        let mut snapshot_transfers = self.transfers.running.lock();
-        if snapshot_transfers.get(&self.to) == Some(&self.last) {
-            snapshot_transfers.remove(&self.to);
         }
     }
 }
@@ -735,20 +693,6 @@ mod tests {
             item.unwrap().is_err() && !should_continue,
             "those entries were not accepted"
         );
-    }
-
-    #[test]
-    fn a_late_transfer_end_does_not_cancel_the_next_transfer() {
-        let snapshot_transfers = SnapshotTransfers::default();
-        let first = snapshot_transfers.begin(2, 10);
-        let other = snapshot_transfers.begin(3, 10);
-        let next = snapshot_transfers.begin(2, 20);
-        drop(first);
-        assert_eq!(snapshot_transfers.all(), [(2, 20), (3, 10)].into());
-        drop(other);
-        assert_eq!(snapshot_transfers.all(), [(2, 20)].into());
-        drop(next);
-        assert!(snapshot_transfers.all().is_empty());
     }
 }
 
