@@ -2,13 +2,13 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use firn_api::http::UserBody;
 use firn_client::blocking::Client;
 use firn_testkit::address::free_address;
 use firn_testkit::certificates::{authority, issue};
-use firn_testkit::process::{Server, TestDir, child, remove_settings, this_build};
+use firn_testkit::process::{Server, TestDir, remove_settings, this_build};
 use firn_testkit::size::sized;
 
 use super::proxy::Proxy;
@@ -91,12 +91,9 @@ fn run_tests(mut program: Command, file: &str) {
 
 /// Runs tests whose private servers are of this build.
 fn run_with_binary(program: &mut Command) {
-    let output = child::output(program.env("FIRN_BINARY", this_build()));
-    println!(
-        "{}",
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
-    );
-    assert!(output.status.success());
+    // A whole file of tests may take longer than `child` waits for one command. The test runner ends one that hangs.
+    program.env("FIRN_BINARY", this_build());
+    assert!(program.stdin(Stdio::null()).status().unwrap().success());
 }
 
 /// Runs `faults.py`, which starts its own cluster. Its waits have limits, and a kill would leave its nodes behind.
