@@ -110,7 +110,8 @@ pub struct Options {
     ///
     /// A file with less garbage than the square of this fraction (0.25 by default) is not collected. Under a stream of
     /// writes the fraction is a target, not a limit: the files with the most garbage are collected at the pace of the
-    /// flushes. While a namespace gets few writes, all files above the square are collected.
+    /// flushes. While a namespace gets few writes, and in a requested compaction, all files above the square are
+    /// collected.
     pub blob_garbage_ratio: f64,
     /// Target size of an SSTable. Default (`None`): [`Self::memtable_bytes`], at least 2 MiB. If neither is set,
     /// at most 64 MiB.

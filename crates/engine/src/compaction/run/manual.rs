@@ -160,7 +160,7 @@ impl Sweep<'_> {
     /// Chooses the blob files that a step moves values out of. If the step is in the last level and cannot move them
     /// all, rewinds the sweep so that the next step covers the same keys.
     fn choose_moves(&mut self, levels: &Levels, plan: &Plan<TableSlot>) -> Moves {
-        let victims = Victims::all(levels, self.core.settings.given.blob_garbage_ratio);
+        let victims = Victims::all(levels, self.max_garbage_ratio());
         let room_bytes = self.core.balance().room.bytes;
         let moves = victims.moves_within(plan, self.step_bytes(), room_bytes);
         if plan.level == LAST
@@ -174,6 +174,11 @@ impl Sweep<'_> {
             self.rest.start = first.meta.smallest.to_vec();
         }
         moves
+    }
+
+    /// The fraction of garbage that a blob file may keep. It is the lower one that holds for a quiet tree.
+    fn max_garbage_ratio(&self) -> f64 {
+        self.core.settings.given.blob_garbage_ratio.powi(2)
     }
 
     fn step_bytes(&self) -> u64 {
@@ -260,7 +265,7 @@ impl Sweep<'_> {
 
     /// The bytes of a file's values in blob files with too much garbage. The sweep moves them.
     fn moved_blob_bytes(&self, levels: &Levels, file: &TableFile) -> u64 {
-        let max_ratio = self.core.settings.given.blob_garbage_ratio;
+        let max_ratio = self.max_garbage_ratio();
         let is_garbage = |id: FileId| {
             let blobs = levels.blobs();
             let at = blobs.binary_search_by_key(&id, |blob| blob.file.meta.id);

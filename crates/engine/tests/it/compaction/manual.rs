@@ -120,6 +120,23 @@ fn the_values_that_a_step_moves_out_of_blob_files_count_for_its_size() {
 }
 
 #[test]
+fn a_compaction_collects_blob_files_that_are_one_third_garbage() {
+    const KEYS: u64 = 300;
+    let fixture = Fixture::new(9);
+    let options = Options {
+        min_blob_bytes: 500,
+        ..roomy()
+    };
+    let db = fixture.open(options).unwrap();
+    let namespace = db.default_namespace();
+    fill(&db, &namespace, 0..KEYS, 1_000);
+    db.flush().unwrap();
+    fill(&db, &namespace, (0..KEYS).step_by(3), 10);
+    db.compact_range(&namespace, None, None).unwrap();
+    assert_eq!(db.stats().blob_garbage_bytes, 0);
+}
+
+#[test]
 fn writes_compactions_and_namespaces_go_on_between_steps() {
     let fixture = Fixture::new(2);
     let (db, namespace) = overwritten(&fixture, 0..4_000);
