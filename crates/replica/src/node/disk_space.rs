@@ -177,6 +177,12 @@ impl Inner {
         polled.unwrap_or(false)
     }
 
+    /// Whether another node has answered this leader recently.
+    fn is_in_contact(&self, status: &Status, id: NodeId) -> bool {
+        let last_contact = status.last_contact.get(&id).copied().flatten();
+        last_contact.is_some_and(|age| age < self.options.timing.election_max * 2)
+    }
+
     /// Announces the cluster's write limit to the other voters and collects their own limits.
     async fn query_limits(&self, status: &Status) {
         let request = Request::DiskSpace(self.disk_space.cluster_limit.get());
@@ -190,6 +196,8 @@ impl Inner {
             .retain(|id, _| others.contains(id));
         let calls: Vec<_> = others
             .into_iter()
+            // A frozen voter would delay each poll until the timeout.
+            .filter(|id| self.is_in_contact(status, *id))
             .filter_map(|id| {
                 let address = status.membership.nodes.get(&id)?.address.clone();
                 let peer = Peer { id, address };
@@ -258,7 +266,6 @@ impl Inner {
 
     /// Recomputes the cluster's write limit on the leader. Returns the node to transfer leadership to, if any.
     fn update_write_limit(&self, status: &Status, is_full: bool) -> Option<NodeId> {
-        let max_age = self.options.timing.election_max * 2;
         let voter_limits = self.disk_space.voter_limits.lock();
         let limit_of = |id: &NodeId| {
             if *id == self.id {
@@ -268,9 +275,8 @@ impl Inner {
                     self.disk_space.local_limit.get()
                 });
             }
-            let last_contact = status.last_contact.get(id).copied().flatten();
-            last_contact.filter(|age| *age < max_age)?;
-            Some(voter_limits.get(id).copied().unwrap_or(u64::MAX))
+            let limit = voter_limits.get(id).copied().unwrap_or(u64::MAX);
+            self.is_in_contact(status, *id).then_some(limit)
         };
         let sets = status.membership.voters.iter();
         let majority = sets.map(|voters| quorum_limit(voters, limit_of)).min();
