@@ -119,6 +119,7 @@ mod proposals;
 mod reads;
 mod requests;
 mod settle;
+mod smaller_snapshot;
 mod stall_detector;
 mod start;
 mod time;

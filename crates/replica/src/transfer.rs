@@ -61,6 +61,8 @@ use crate::types::{LogId, Vote};
 
 /// How long received files are kept after the last message of a transfer.
 pub const INCOMING_TTL: Duration = Duration::from_secs(600);
+/// A refusal contains this text if the snapshot is too large for the receiver's disk.
+pub(crate) const NO_SPACE: &str = "bytes must stay free";
 /// Bytes hashed per background job, so that other jobs can run in between.
 const HASH_BYTES: usize = 1 << 20;
 /// Maximum offers per transfer attempt. Raft starts the next attempt.
@@ -576,7 +578,7 @@ impl SnapshotReceiver {
         Err(Declined::NoSpace(Shortage {
             bytes_without_state: needed_bytes.saturating_sub(free_bytes + state_bytes),
             detail: format!(
-                "it needs {missing} bytes more and {reserve} bytes must stay free, but the disk of {} has {available}",
+                "it needs {missing} bytes more and {reserve} {NO_SPACE}, but the disk of {} has {available}",
                 self.dir.display()
             ),
         }))

@@ -48,8 +48,8 @@ impl Node {
 }
 
 impl Inner {
-    /// Takes step 1, if that makes room for the snapshot and is safe.
-    pub(super) fn discard_for(&self, snapshot: &SnapshotMeta, shortage: &Shortage) {
+    /// Takes step 1, if that makes room for the snapshot and is safe. Returns whether it did.
+    pub(super) fn discard_for(&self, snapshot: &SnapshotMeta, shortage: &Shortage) -> bool {
         let last = self.log.bounds().1;
         let would_fit = shortage.bytes_without_state <= self.log.stats().disk_bytes;
         if let Some(floor) = snapshot.last
@@ -58,7 +58,9 @@ impl Inner {
             && would_fit
         {
             self.machine.plan_discard(floor);
+            return true;
         }
+        false
     }
 
     /// Takes step 2, if step 1 was taken. Raft must have stopped, and the state and the log must be closed. Blocks.

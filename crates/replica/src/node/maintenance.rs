@@ -91,8 +91,8 @@ fn report_snapshot_transfers(inner: &Inner, transfers: &SnapshotTransfers) {
     if failed.is_empty() {
         inner.tasks.report(SNAPSHOT_SEND, TaskEvent::Succeeded);
     }
-    for (id, error) in &mut *failed {
-        if let Some(error) = error.take() {
+    for (id, failure) in &mut *failed {
+        if let Some(error) = failure.unreported.take() {
             let event = TaskEvent::Failed(format!("to node {id}: {error}"));
             inner.tasks.report(SNAPSHOT_SEND, event);
         }

@@ -94,6 +94,7 @@ pub struct NodeEnv {
     /// The log's environment. Uses the same disk but its own executor, so that syncs never queue behind other work.
     pub log_env: Env,
     /// Runs work that is too large for the node's thread and needs no disk, so that it goes on when the disk stops.
+    /// That work has high priority. The compaction for a smaller snapshot runs here too, with medium priority.
     pub compute: Arc<dyn Executor>,
     /// The transport to the other nodes.
     pub transport: Arc<dyn Transport>,

@@ -84,8 +84,10 @@ impl Inner {
                 let (state_dir, _) = self.machine.dirs();
                 let offer = (vote, meta.clone(), files);
                 let offered = self.snapshot_receiver.offer(offer, &state_dir).await;
-                if let Err(Declined::NoSpace(shortage)) = &offered {
-                    self.discard_for(&meta, shortage);
+                if let Err(Declined::NoSpace(shortage)) = &offered
+                    && self.discard_for(&meta, shortage)
+                {
+                    return failed("it first discards its outdated data".to_owned());
                 }
                 offered.unwrap_or_else(|declined| Response::Refused(declined.into()))
             }

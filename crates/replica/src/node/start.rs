@@ -25,9 +25,12 @@ use crate::node::handover::Handover;
 use crate::node::history::{History, compare_with_voters};
 use crate::node::leader_loss::{LeaderWatch, watch_leaders};
 use crate::node::maintenance::{reset_backoffs, run_maintenance, silence_isolated_leader};
-use crate::node::monitoring::{CONSENSUS, DISK_SPACE, MAINTENANCE, PEER_REPAIR, TIME_SYNC};
+use crate::node::monitoring::{
+    CONSENSUS, DISK_SPACE, MAINTENANCE, PEER_REPAIR, SNAPSHOT_SEND, TIME_SYNC,
+};
 use crate::node::options::{NodeEnv, NodeOptions};
 use crate::node::reads::{Reads, serve_read_indexes};
+use crate::node::smaller_snapshot::shrink_snapshots;
 use crate::node::stall_detector::{self, StallDetector};
 use crate::node::time::Timestamps;
 use crate::node::writes::{self, Writes};
@@ -203,6 +206,10 @@ impl Node {
         let inner = &node.inner;
         inner.spawn_task(CONSENSUS, writes::propose(Arc::clone(inner)));
         inner.spawn_task(CONSENSUS, serve_read_indexes(Arc::clone(inner)));
+        inner.spawn_task(
+            SNAPSHOT_SEND,
+            shrink_snapshots(Arc::clone(inner), Arc::clone(&snapshot_transfers)),
+        );
         inner.spawn_task(
             MAINTENANCE,
             run_maintenance(Arc::clone(inner), snapshot_transfers, learners),

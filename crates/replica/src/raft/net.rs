@@ -41,8 +41,8 @@ use crate::raft::config::{
 use crate::raft::learners::{InFlightBytes, Learners};
 use crate::raft::lease::LeaseDemand;
 use crate::raft::machine::RaftSnapshot;
-use crate::raft::snapshot_transfers::SnapshotTransfers;
-use crate::transfer::{Sender, TransferOptions};
+use crate::raft::snapshot_transfers::{SnapshotTransfers, TransferFailure};
+use crate::transfer::{NO_SPACE, Sender, TransferOptions};
 use crate::transport::{Class, Peer, Transport, TransportError};
 use crate::types::{Member, NodeId};
 
@@ -583,6 +583,10 @@ impl RaftNetworkV2<Types> for RaftPeer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        if !self.snapshot_transfers.admit_offer(self.peer.id) {
+            let error = TransportError::Unreachable("a smaller snapshot is being made".to_owned());
+            return Err(StreamingError::Unreachable(Unreachable::new(&error)));
+        }
         let sender = Sender {
             env: self.env.clone(),
             transport: Arc::clone(&self.transport),
@@ -618,8 +622,13 @@ impl RaftNetworkV2<Types> for RaftPeer {
                 })
             }
             futures_util::future::Either::Left((Err(error), _)) => {
+                let text = error.to_string();
+                let failure = TransferFailure {
+                    lacks_space: text.contains(NO_SPACE),
+                    unreported: Some(text),
+                };
                 let mut failed = self.snapshot_transfers.failed.lock();
-                failed.insert(self.peer.id, Some(error.to_string()));
+                failed.insert(self.peer.id, failure);
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
             futures_util::future::Either::Right((closed, _)) => Err(closed.into()),

@@ -1,6 +1,7 @@
 //! The state of a leader's outgoing snapshot transfers.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -11,14 +12,54 @@ use crate::types::NodeId;
 pub(crate) struct SnapshotTransfers {
     /// Transfers in progress: the last index of the snapshot, by target node.
     running: Mutex<BTreeMap<NodeId, u64>>,
-    /// The nodes whose last snapshot transfer failed. The value is the error, or `None` once it has been reported.
-    pub(crate) failed: Mutex<BTreeMap<NodeId, Option<String>>>,
+    /// The nodes whose last snapshot transfer failed.
+    pub(crate) failed: Mutex<BTreeMap<NodeId, TransferFailure>>,
+    /// Whether the leader is compacting its data to get a smaller snapshot.
+    is_compacting: AtomicBool,
+}
+
+/// Why the last snapshot transfer to a node failed.
+#[derive(Debug)]
+pub(crate) struct TransferFailure {
+    /// The error, or `None` once it has been reported.
+    pub(crate) unreported: Option<String>,
+    /// Whether the snapshot was too large for the node's disk, and neither an offer nor a compaction has followed.
+    pub(crate) lacks_space: bool,
 }
 
 impl SnapshotTransfers {
     /// Returns all transfers in progress.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, u64> {
         self.running.lock().clone()
+    }
+
+    /// Whether a node waits for a smaller snapshot.
+    pub(crate) fn is_space_lacking(&self) -> bool {
+        self.failed.lock().values().any(|it| it.lacks_space)
+    }
+
+    /// Until [`Self::end_compaction`], the nodes that lack space get no offers. The snapshot of an offer would keep the
+    /// compaction's inputs on the disk.
+    pub(crate) fn begin_compaction(&self) {
+        self.is_compacting.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn end_compaction(&self) {
+        self.is_compacting.store(false, Ordering::Relaxed);
+        for failure in self.failed.lock().values_mut() {
+            failure.lacks_space = false;
+        }
+    }
+
+    /// Returns whether a snapshot may be offered to a node now. If so, the node no longer counts as lacking space.
+    pub(super) fn admit_offer(&self, to: NodeId) -> bool {
+        if let Some(failure) = self.failed.lock().get_mut(&to) {
+            if failure.lacks_space && self.is_compacting.load(Ordering::Relaxed) {
+                return false;
+            }
+            failure.lacks_space = false;
+        }
+        true
     }
 
     /// Registers a transfer until the returned guard is dropped.

@@ -136,6 +136,33 @@ fn a_follower_keeps_its_data_if_the_snapshot_would_not_fit_anyway() {
     });
 }
 
+#[test]
+fn a_leader_compacts_for_a_follower_without_room_for_its_garbage() {
+    simulate(async {
+        let (mut cluster, leader, follower) = with_outdated_follower(7).await;
+        // Readers keep the overwritten values in the leader's files.
+        let db = cluster.node(leader).db();
+        let mut readers = Vec::new();
+        for _ in 0..2 {
+            readers.push(db.snapshot());
+            overwrite_all(&mut cluster, leader).await;
+        }
+        sleep(Duration::from_secs(10)).await;
+        let disk = &cluster.machines[&follower].disk;
+        disk.set_capacity(disk.used_bytes() + DATA_BYTES / 2);
+        cluster.start(follower).await.unwrap();
+        let newest = cluster.node(leader).status().applied;
+        sleep(Duration::from_secs(5)).await;
+        assert!(cluster.node(follower).status().applied < newest);
+
+        drop(readers);
+        sleep(Duration::from_secs(20)).await;
+        assert!(cluster.node(follower).status().applied >= newest);
+        cluster.converge().await.unwrap();
+        assert_eq!(cluster.invariant_checker.violations(), Vec::<String>::new());
+    });
+}
+
 /// An empty log would vote for anybody, and twice in one term.
 #[test]
 fn a_node_that_has_discarded_its_data_keeps_its_promises() {
