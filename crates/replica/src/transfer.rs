@@ -12,6 +12,10 @@
 //! 3. *Install*: the receiver assembles the files under their real names, Raft installs them ([`crate::machine`]), and
 //!    the response carries the receiver's vote.
 //!
+//! The receiver reuses its own SSTables under any name, and its blob files under the same name. A chunk has up to 1
+//! MiB. Four are in flight at a time, at up to 64 MiB per second. A voter on whose disk the snapshot fits only in place
+//! of the old state first discards that (see `node::discard`).
+//!
 //! Every step is idempotent. After a lost message the sender repeats the offer to learn what is missing.
 //!
 //! # Files on the receiver

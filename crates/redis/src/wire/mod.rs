@@ -1,4 +1,53 @@
-//! The format of the messages that the service sends between nodes. `docs/peer-protocol.md` describes it.
+//! The format of the messages that the service sends between nodes.
+//!
+//! Integers are little-endian. *bytes* is a varint length and that many bytes.
+//!
+//! ```text
+//! request  := 2 u8 | flags u8 | [id] | caller | namespace bytes | [wait] | body | [digests] | [batch, slot]
+//! flags    := 1 transaction, 2 stale reads, 4 retry, 8 pipeline, 16 has a wait, 32 has an id,
+//!             64 each watched key ends with a version at which it was absent, 128 has digests
+//! id       := process u64 | slot u32 | number u64
+//! caller   := 0 u8 (unrestricted) | 1 u8, name bytes, grants, command rules, channels
+//!             (each list: n varint, n * bytes)
+//!           | 2 u8, name bytes, grants, command rules, 1 varint, stamp bytes        (a stored user, with a wait)
+//! wait     := since varint (Unix ms, plus 1; 0: new) | limit varint (ms)
+//! body     := proto u8 | db u8 | event classes u32 | minimum index varint | n varint, n * watched
+//!           | n varint, n * command
+//! watched  := namespace bytes | namespace ID varint | key bytes | version varint (plus 1; 0: absent)
+//! digests  := for each watched key: digest varint (of a stream without its groups, or 0) | version of the store varint
+//! command  := n varint, n * argument bytes                                  (n = 0: the front end runs it)
+//! answer   := 2 u8 | 0 u8, result | 1 u8: a watched key changed | 2 u8, error reply bytes | 3 u8, error
+//!           | 4 u8 (no data yet), since varint, timeout varint, result | 5 u8: not run, send again
+//!           | 6 u8 (refused by a shard), namespace bytes, start bytes, optional end bytes, cause u8
+//! result   := index varint | db u8 | n varint, n * end of a reply varint | replies bytes | n varint, n * event
+//!             [versions]
+//! event    := db u8 | class u32 | name bytes | key bytes
+//! error    := code bytes | detail bytes | 6 * varint (plus 1; 0: none)
+//! unblock  := 0xfe u8 | id   (ends the wait or the retries of a request)
+//! message  := 0xff u8 | channel bytes | text bytes | sharded u8             (one published message)
+//! ```
+//!
+//! * *plus 1* marks an optional number. It is stored incremented by 1, and 0 means that it is absent.
+//! * `stamp` is the first 8 bytes of the entry `changed` of the sender's users, as a little-endian number in decimal. A
+//!   receiver that finds data, but has other users, answers with an error and changes nothing. Release 0.1.5 takes the
+//!   stamp for a channel, and does not check it.
+//! * `since` is when the client began to block. The client with the earliest time is served first.
+//! * `limit` is the longest time that this request may block on the leader.
+//! * An `event` is a keyspace notification, or by its class a script's message (2^31), command (2^30) or read (2^29),
+//!   or a time (2^28; a varint of Unix microseconds). The `key` of a read is a version varint and the key; if it is
+//!   empty, there were too many reads to report. A leader ignores classes that it does not know.
+//! * `cause` says why a shard did not run the commands: 1, it owns none of their keys; 2, an intent or a move holds a
+//!   key; 3, they need keys of another shard too. The range names the keys.
+//! * A `command` with `n = 0` is a placeholder for a command that the follower's RESP front end runs itself.
+//!
+//! From format version 9, a pipeline can hold transactions, each between the commands `multi` and `exec`. Those two
+//! have empty replies. If the transaction fails as a whole, its error is the reply of `exec`.
+//!
+//! A request can end with an optional batch of the key/value API (`firn_kv::batch`), in place of commands, and the
+//! optional slot for its result (`firn_store::idempotency`). The result of a batch ends with its versions.
+//!
+//! In the replies of a pipeline, the error reply of a server fault ends with a space and `[firn:CODE]`. The receiver
+//! counts that code and removes the suffix.
 
 pub(crate) mod stored_reply;
 

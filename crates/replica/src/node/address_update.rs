@@ -3,6 +3,9 @@
 //! A receiver tries the new address immediately, regardless of the membership. This lets nodes that have all moved find
 //! each other before there is a leader. The leader checks that the node is reachable at the new address and then
 //! updates the membership.
+//!
+//! Nodes also learn addresses from `GET /v1/cluster`. A node reached at an address that is not in the membership must
+//! have the recorded incarnation. If no incarnation is recorded, the node is accepted at that address only over TLS.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,6 +11,16 @@
 //!   not ready, and refuses writes with that reason.
 //!
 //! The delay decays slowly, so that one quick sync does not make a sick node well. None of this affects safety.
+//!
+//! The leader asks every member twice per election timeout, and with each heartbeat while it paces writes:
+//!
+//! ```text
+//! request  := optional varint: the delay that a quorum has without the receiver, in microseconds
+//! response := delay varint, in microseconds | is sick u8 | has stalled u8
+//!             | optional varint: sustainable bytes per second | may not lead u8
+//! ```
+//!
+//! A write that is refused because of a disk gets the refusal *failed*, whose text begins with `slow disk: `.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -9,6 +9,9 @@
 //! reserve leaves space for them, so a cluster whose disks are all full recovers on its own once data is deleted. If
 //! the leader's disk is full and a majority has space, the leader transfers leadership to one of those nodes.
 //!
+//! If a forwarded write exceeds the limit, the leader refuses it as *overloaded*. The follower compares the write with
+//! the last announced limit, and reports a full disk.
+//!
 //! A node that has no room for puts, but is still compacting or purging, reports the limit [`MAKING_ROOM`]. While that
 //! is the cluster's limit, writes wait in the leader's queue, as they do on a single server.
 //!

@@ -1,6 +1,10 @@
 //! Service-layer calls between nodes: requests forwarded to the leader, and broadcasts.
 //!
 //! The payload is opaque to this crate. A call that was delivered may have been executed even if its response is lost.
+//!
+//! A transaction that has had a conflict reserves the keys that it read. The leader delays forwarded writes to reserved
+//! keys. After 50 ms, or 200 ms if the request has one write, it refuses them as *failed* with the text `delayed`. The
+//! follower then sends each write in a request of its own, and restarts its timeout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,6 +6,10 @@
 //! reported and retried with backoff. Every node can therefore be repaired as long as some peer can still read each of
 //! its corrupt ranges.
 //!
+//! A response holds about 1 MiB and the sequence number at which it was read. It may cover only the start of the range,
+//! and then says where to continue. It can contain no entries if much of the range was deleted. For a corrupt blob
+//! file, the node asks for the keys whose values it cannot read.
+//!
 //! Not repaired:
 //!
 //! * tables whose corruption is so poorly localized that more than [`MAX_FETCH_BYTES`] would have to be fetched. This

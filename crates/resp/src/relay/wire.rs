@@ -1,4 +1,31 @@
-//! The format of the relay's calls and answers. `docs/peer-protocol.md` describes it.
+//! The format of the relay's calls and answers.
+//!
+//! Published messages, keyspace notifications and questions about subscribers are calls to each other node. A node has
+//! one such call in flight to each peer, which keeps them in order, and never repeats one. Without items, it sends a
+//! call every 500 ms as a heartbeat, or every 100 ms after a failure. `SENTINEL` reports a node as down while its calls
+//! fail or take more than 2 seconds. In a sharded store, the same calls go to every node of the other shards, wrapped
+//! in the calls between shards, except those of `SENTINEL`.
+//!
+//! ```text
+//! call    := 0xfd u8 | setting | item bytes, ...
+//! answer  := 0xfd u8 | setting | one answer bytes for each item
+//! setting := stamp varint | flags u32                  (notify-keyspace-events; the greater pair wins)
+//! kind    := 0 u8 channels | 1 u8 patterns | 2 u8 shard channels
+//! ```
+//!
+//! | Item | Answer |
+//! |---|---|
+//! | `0 u8`: ping | empty, as for every item that the receiver does not know |
+//! | `1 u8`, then `sharded u8, channel bytes, text bytes` for each message | a varint for each: its receivers |
+//! | `2 u8, kind, name bytes, ...` | the number of subscribers of each name, as varints |
+//! | `3 u8, kind, [pattern bytes]` | the matching names that have subscribers, as *bytes* each |
+//! | `4 u8`: `SENTINEL FAILOVER` | the varint 1 if the receiver is the leader and starts a transfer, or else 0 |
+//! | `5 u8`: the Sentinel listener | `node varint, address bytes`; the address is empty if there is no such listener |
+//! | `6 u8, cursor u64` | the key after which that `SCAN` cursor resumes, as *bytes*; empty if the node lacks it |
+//! | `7 u8`: is it a standby? | `7 u8` if it is, and otherwise empty. No publisher waits for a standby. |
+//!
+//! A node without a RESP listener gets only heartbeats, which it answers with an error. It sends the messages of its
+//! scripts as single `message` calls (see `firn_redis::wire`), without backpressure.
 
 use bytes::Bytes;
 use firn_io::codec::{Reader, put_bytes, put_u32, put_varint_u64};

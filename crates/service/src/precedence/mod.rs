@@ -19,6 +19,9 @@
 //! *plain* write, which belongs to no such transaction, counts as 250 ms old on arrival, and waits at most 1.5 s. A
 //! commit waits at most 5 s.
 //!
+//! A node ignores the answers to its `ReserveCall`s. A call without keys ends the reservation. Its time is 0, unless
+//! the transaction has committed.
+//!
 //! # Example
 //!
 //! ```text

@@ -4,6 +4,9 @@
 //! [receipt](firn_replica::receipts). If the reply is lost, the sender *settles* the attempt: it asks the same shard,
 //! even if the keys have moved since. The shard returns the receipt, or else withdraws the ID so that a late copy of
 //! the write has no effect. Only then may the sender retry, go to another shard or report a refusal.
+//!
+//! IDs need format version 9. A shard with an older format version refuses such a call as `unsupported`, and then gets
+//! the write without an ID.
 
 use std::sync::Arc;
 use std::time::Duration;

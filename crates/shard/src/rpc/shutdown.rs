@@ -2,7 +2,8 @@
 //!
 //! A call whose connection closes has an unknown outcome, and a write then fails. So a node that stops:
 //!
-//! 1. refuses new calls once it no longer leads. A refusal has no effect, and tells the sender who leads.
+//! 1. refuses new calls with `shutting_down` once it no longer leads. A refusal has no effect, and tells the sender who
+//!    leads.
 //! 2. answers the calls that it has begun.
 //! 3. keeps refusing until every sender has had a reason to call, because only a reply makes a sender choose another
 //!    node.

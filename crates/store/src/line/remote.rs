@@ -1,4 +1,15 @@
 //! Sends the user and the deadline of a request to another node, so that its admission queues can apply them.
+//!
+//! A forwarded command or a call between shards is wrapped if its client has stated a deadline, or is not the default
+//! user.
+//!
+//! ```text
+//! wrapped := prefix | user varint | optional varint: milliseconds until the deadline | the request
+//! prefix  := 0xf4 u8 within a cluster | 1 u8, 190 u8 between shards
+//! ```
+//!
+//! `user` is the XXH3 hash of the user's name, or 0 for the default user. It decides only the order in admission
+//! queues, and grants nothing.
 
 use firn_common::cancellation::Cancellation;
 use firn_common::wire::{Reader, Wire as _};

@@ -21,6 +21,10 @@
 //!
 //! The barrier is that of the node's own cluster. In a sharded store, the lease therefore covers only the changes that
 //! its shard has copied from the catalog. A node whose lease has lapsed first tries to have them copied.
+//!
+//! A follower that passes no read barrier asks the leader whether its users are still current. The call is the byte
+//! `USERS_CALL`. The answer is that byte and the version of the entry `changed`, as a u64. Any other answer means
+//! "unknown".
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
