@@ -14,6 +14,9 @@
 //! `query` binds the token to the namespace, bounds and direction of its scan, so that it cannot silently resume
 //! another range. This guards against mistakes, not forgery: a forged token gives no more access than a `start`
 //! parameter.
+//!
+//! The checksums are not masked. A server refuses a cursor with an unknown version, and the client must restart the
+//! scan.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -21,6 +21,15 @@
 //! prune/RANDOM-ended                       ends a lease that cannot be removed
 //! ```
 //!
+//! A chunk is named by its SHA-256, or with a key by an HMAC. A chain's name C is `TIME-RANDOM`. The name of a base has
+//! its own version, and then the one from which a restore reads the log. A VERSION has 16 hexadecimal digits, and a
+//! TIME 13 decimal digits (Unix milliseconds). N has 10 decimal digits for a copy, and 5 for a shard. An interval is an
+//! empty object, whose KIND is `stopped`, `untimed` or a clock `step`. Leases are empty too. In a directory, an object
+//! is first written to a temporary file in `tmp/`, named with 16 hexadecimal digits.
+//!
+//! `info`, `head`, intervals and leases only add checks. Earlier releases neither write nor read them, and can restore
+//! and extend the same chains. They record the time that decides expiry instead of the wall time.
+//!
 //! A **base** is a full backup of the database at one version. It is made from a checkpoint, so its files never change.
 //! Files that are in the newest base are not read again, and chunks that the destination has are not uploaded again
 //! ([`base`]). The **log** holds every later batch, in order and without gaps ([`log`]). A **chain** is a continuous

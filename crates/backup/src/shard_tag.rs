@@ -12,6 +12,9 @@
 //!
 //! All are written once. Every node derives the same `shard` from the replicated state. A store whose sharding was
 //! disabled keeps its tag, because it keeps its ID if sharding is enabled again.
+//!
+//! A shard's bases and log segments have format version 5, which earlier releases refuse. Only `verify` needs
+//! `joined/N`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -11,6 +11,9 @@
 //!
 //! `crc` is the CRC-32C of the preceding bytes of the record or end marker. The reader checks lengths against the
 //! store's limits and grows value buffers as data arrives, so a corrupt length cannot cause a large allocation.
+//!
+//! The checksums are not masked. The older `FIRNDMP1` has no kinds, and is still read. A build that supports only
+//! `FIRNDMP1` refuses a `FIRNDMP2` file with an error that names the format.
 
 use std::io::{self, BufRead, Read, Write};
 

@@ -7,6 +7,9 @@
 //! A part is a payload of a type that no server has, so a reader that does not know parts refuses it. The parts of a
 //! collection are numbered from 0. `next` says where the next part begins, and is empty in the last one. Only the
 //! writer can interpret it. A last part without a value withdraws the earlier ones, because the key is gone.
+//!
+//! Each part is the value of one entry, and all have the collection's key. `number` is an RDB length, `next` an RDB
+//! string, and the rest is as in `DUMP`. A build that knows no parts refuses each, with the key and `value type 127`.
 
 use crate::encode::{put_number, put_string};
 use crate::format::{Version, kind};

@@ -9,6 +9,7 @@
 //! in ENTRIES   2 u8                            -> the coverage
 //!              3 u8 | version u64 | number u64 -> mark*                 a queue, so big-endian
 //!              0 u8 | namespace u32 | key      -> nothing               a legacy mark; big-endian
+//!              1 u8 | index ID | ...           -> the rows of a legacy index
 //! mark := (1 u8 for a typed value, else 0) | namespace | key bytes
 //!       | 2 u8 | namespace | start bytes | end bytes, empty if unbounded
 //! ```
@@ -24,6 +25,10 @@
 //! condition on the [`STAMP`] of the definitions. Every other write of a typed value gets a legacy mark, until a
 //! coverage says that no legacy index is left. This release reads no legacy mark. It writes them because all replicas
 //! must apply a log entry alike, and because they keep the searches of 0.1.5 right.
+//!
+//! At 20,000 legacy marks, one range delete removes them together with the legacy rows. Release 0.1.5 then reads the
+//! documents, and builds its indexes again. At format version 9, the batch that creates the first generations deletes
+//! both kinds of rows, and stores a coverage that ends the legacy marks.
 #![allow(
     clippy::big_endian_bytes,
     reason = "byte order must equal numeric order"

@@ -13,7 +13,8 @@
 //!        -> (n + 1) * offset u16 | n * row as in a table
 //! ```
 //!
-//! The offsets are those of each row in the page and of its end, so a run is found without decoding a row.
+//! The offsets are those of each row in the page and of its end, so a run is found without decoding a row. A
+//! collection has 1 to 16 pages. Its `meta` is that of the inline form.
 //!
 //! When the rows in the metadata exceed [`MAX_METADATA_ROW_BYTES`], they become another page. Or all pages are *merged*
 //! into one, if that costs each write since the last merge no more than [`MERGE_BYTES_PER_WRITE`]. So on average a
@@ -24,8 +25,8 @@
 //! 1. The marker and all pages from the first to the last exist, and the collection has no other subkeys.
 //! 2. A page's number is never used again under its id. So a reader needs no snapshot: a page that it finds has the
 //!    rows that its metadata refers to. If it finds none, it has raced with a merge.
-//! 3. The pages are stored under the metadata's own key. `RENAME`, `COPY` and a move between shards write the table
-//!    inline.
+//! 3. The pages are stored under the metadata's own key. `RENAME`, `COPY`, `MOVE` and a move between shards write the
+//!    table inline.
 //!
 //! **After a crash** or a rollback, pages and metadata agree, because they are written in one batch. Orphaned pages are
 //! garbage like the subkeys of an external collection.

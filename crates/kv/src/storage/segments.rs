@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Segment `n` starts at offset `1024 * n`. Bytes below the length that no segment holds are zero, so a sparse bitmap
-//! takes little space. The element count in the metadata is the length in segments.
+//! takes little space. The element count in the metadata is the length in segments, rounded up.
 //!
 //! **The digest** is the XOR of the XXH3-64 hashes of all stored segments, each seeded with its number. Reading the
 //! whole string checks it. This tells a lost segment from one that was never written, and lets a watch detect that the

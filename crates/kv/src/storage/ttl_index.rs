@@ -4,6 +4,8 @@
 //! 00 00 | expiry time u64, big-endian | XXH3 of the value, u64 -> key of the hash bytes | field
 //! ```
 //!
+//! Each expiring field has one entry, even in an inline hash. The expiry time is in Unix milliseconds.
+//!
 //! Index entries share a namespace with the subkeys of large collections, none of which starts with `00 00`. Deleting a
 //! whole hash leaves its entries to the reclaimer. They have no effect when they become due.
 

@@ -6,7 +6,8 @@
 //!                                           or 2 u8 | the same | for each index: rebuilds | is altered | aliases
 //! ```
 //!
-//! The list has the [encoding](firn_common::wire) of its types. It has version 2 only if that says more.
+//! The list has the [encoding](firn_common::wire) of its types. It has version 2 only if that says more, and only
+//! from format version 9. Every change replaces the stamp.
 
 use std::sync::Arc;
 

@@ -7,6 +7,11 @@
 //! Version 2 is used only while `Token::included` is not empty. Version 1 lacks that last field. Version 3 has
 //! a [`PartialToken`].
 //!
+//! A `Token` is the store ID; the highest shard number; a map from shard to (next version, catalog version); a list of
+//! drops that are not reported yet (namespace, version, catalog version); an optional (shard, last version) of a partly
+//! delivered batch; and a list of the (shard, transaction) that its snapshot includes. The byte 3 and a hash of the
+//! range begin a token that lists only the owners of that range.
+//!
 //! The checksum guards against mistakes. A forged token gives no access, because the watch's filter is checked.
 
 use std::collections::BTreeMap;

@@ -11,6 +11,19 @@
 //!          | prefix | 'n' | number u64, big-endian -> a u16 for each name that the shape counts
 //! ```
 //!
+//! The count in the metadata is the number of pieces. New pieces are numbered 2^40 apart, so that a change can split
+//! one without touching the others. A document is whole up to 32 KiB, and one in pieces becomes whole again when it
+//! shrinks to 16 KiB.
+//!
+//! A `shape` is `string u8 | depth u8 | floor u8 | commas u16`. A piece begins outside a string (0), inside one (1) or
+//! after its backslash (2), with `depth` open containers. `floor` is the least depth in it, and `commas` counts those
+//! at that depth. If a whole name follows each of them, the subkey `n` has a u16 for each: the XOR of the halves of its
+//! 32-bit FNV-1a hash, with the quotes.
+//!
+//! A build without outlines can read and change the document, because an outline counts only if its hashes and lengths
+//! add up to those of the metadata. So a single server writes outlines in format version 8. A cluster does so from
+//! version 9.
+//!
 //! # Invariants
 //!
 //! 1. The text is the concatenation of the pieces in the order of their numbers. No piece is empty. A cut may be

@@ -3,6 +3,9 @@
 //! ```text
 //! delta := position u8 in each node, from the one that it is meant for down to level 0 | rows i8
 //! ```
+//!
+//! In the metadata, the positions begin with that of the root's child. In a node, they begin with that of its own
+//! child.
 
 /// The highest level of a node: a path has one byte for each level.
 pub(super) const MAX_LEVEL: u8 = size_of::<u128>() as u8 - 1;

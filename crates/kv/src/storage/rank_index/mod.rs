@@ -22,6 +22,13 @@
 //! change := number, zigzag varint | key bytes
 //! ```
 //!
+//! `building` is 1 while the last bucket has more than 48 rows. Each write then splits about 768 of them off. A node
+//! has at most 256 children, and the root a level of at most 15.
+//!
+//! From format version 7, the first change may have the number 0, and as its key a zero byte and 8 random bytes. That
+//! is the *stamp* (see `cache`), which a write that changes a node must remove or replace. Deltas need that version
+//! too. Below it, buckets have up to 128 rows, and changes reach them as soon as they exceed 256 bytes.
+//!
 //! # Invariants
 //!
 //! 1. The children of a node divide its range without gaps. The root is node 0 and covers all keys.
