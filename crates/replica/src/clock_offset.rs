@@ -6,6 +6,10 @@
 //!
 //! The [number file](firn_io::fs::number_file) `LAG` has the offset in milliseconds. It is created only once the two
 //! clocks differ. If it is missing, corrupt or from a newer build, the offset is zero and the wall clock is used.
+//!
+//! ```text
+//! LAG   "FIRN-LAG" | version u32 (1) | milliseconds u64 | crc u32
+//! ```
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

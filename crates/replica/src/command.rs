@@ -19,6 +19,8 @@
 //! outcome      kind u8 | numbers as varints (see `Outcome`); part of message version 1
 //! ```
 //!
+//! The base sequence number of a batch is 0, because the numbers are assigned when it is applied.
+//!
 //! A command with time 0 and no writes is a *flush marker*: every node rotates its memtables after it, so all
 //! nodes flush the same data. Builds that predate flush markers treat it as a no-op. A command with time 1 and no
 //! writes is a *comparison marker*: every node pins its contents after it, to hash them. Earlier builds ignore it.

@@ -10,6 +10,8 @@
 //! kind 18  truncate  version u8 (1) | group u32 | optional varint: the last index to keep
 //! ```
 //!
+//! The group is 0. An optional field is a byte 0, or a byte 1 followed by the field.
+//!
 //! A *state* record holds all log metadata, and the last one wins. *Committed* is the commit mark. It is written ahead
 //! of the next entries and never triggers a sync of its own. *Purged* is the last entry that is no longer needed. The
 //! log is append-only: a follower whose tail conflicts with the leader's appends a truncate record and then the

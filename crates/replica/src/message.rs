@@ -1390,7 +1390,7 @@ mod tests {
         assert_eq!(Response::VoterCount(3).encode(), [1, 25, 0, 0, 0, 0, 3]);
     }
 
-    /// Decodes the fuzz seeds, which were written from `docs/file-format.md` without using the encoders.
+    /// Decodes the fuzz seeds, which were written from the documented layouts, without using the encoders.
     #[test]
     fn bytes_written_from_the_specification_are_accepted() {
         macro_rules! seed {

@@ -3,6 +3,8 @@
 //! The leader puts them into the log in front of the write. A node then decides such a condition from the entry alone,
 //! without reading its key. The leader records only what every node would find when it applies the write, so the
 //! outcome is the same either way (see `node::validation`).
+//!
+//! An observation is a varint: 0 if each node reads the key, 1 if the key is absent, and otherwise its version plus 1.
 
 use firn_common::wire::Wire;
 use firn_engine::batch::{BatchReader, Condition, Requirement};

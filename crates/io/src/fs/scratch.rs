@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! NAME/, or NAME-1/, NAME-2/ ... if that name is taken      mode 0700
-//!   FIRN-SCRATCH    the marker: fixed text, locked while the directory is in use
+//!   FIRN-SCRATCH    the marker: "FirnDB scratch directory, version 1\n", locked while the directory is in use
 //!   work/           the caller's files
 //! ```
 //!
