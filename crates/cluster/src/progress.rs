@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! 1. **A node reports only an index that it cannot lose:** one that is committed, and synced in its own log. The
-//!    members save these indexes, and repeat them in their replies to pings.
+//!    members save these indexes once a second, and repeat them in their replies to pings.
 //! 2. **After a start, a node exchanges votes only with members that have sent it the index that they saved.** It
 //!    reports no new index until a leader has caught it up, so those indexes are from its earlier runs.
 //! 3. **A node whose log ended before such an index abstains until a leader has caught it up,** even across a restart.

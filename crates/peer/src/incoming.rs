@@ -17,6 +17,8 @@
 //! request larger than the window can still be sent. The receiver sends a `Credit` frame whenever the requests answered
 //! since the last one add up to a quarter of the window. A caller that exceeds the limits is disconnected.
 //!
+//! While a frame arrives slowly, the receiver sends credits of 0, because the caller's pings wait behind that frame.
+//!
 //! # Closing
 //!
 //! A connection ends when:

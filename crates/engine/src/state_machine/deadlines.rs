@@ -5,6 +5,10 @@
 //! **Invariant.** The expiry time (*deadline*) of every stored value lies in a period, or has passed. A period may
 //! contain no deadline, because its value was overwritten or because periods were merged. Nothing is stored: after a
 //! restart, the SSTables' expiry histograms and the replayed entries restore the periods.
+//!
+//! Periods are merged if values expire in more than 32 different seconds, or if an SSTable has eight such seconds at a
+//! restart. Within a merged period, an idle leader may write an entry every 30 seconds, and every second for five
+//! minutes after a `stale` read.
 
 use crate::table::sstable::ExpiryHistogram;
 

@@ -5,6 +5,8 @@
 //! block. An entry's weight is its memory use. The total weight stays within the capacity, which can change at run time
 //! as the memory budget shifts between memtables and the cache.
 //!
+//! The cache does not borrow unused memtable memory, because evicting its small blocks would not free whole pages.
+//!
 //! # Design
 //!
 //! Keys are spread over shards, each with its own lock and an equal share of the capacity. A hit takes the read lock,

@@ -1,4 +1,8 @@
 //! Turns listen addresses into addresses that other nodes can use.
+//!
+//! Instead of a wildcard such as `0.0.0.0`, a joining node advertises the IP address from which it reaches the cluster.
+//! The first node uses the address of its default route, or warns if it has none, and corrects that when a node joins
+//! it. A wildcard HTTP address gets the host of the peer address.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -5,7 +5,7 @@
 //! # Invariants
 //!
 //! 1. **A shard's version never falls.** Every reply between shards has the version that its node has applied, and each
-//!    node remembers the highest of each shard. The server keeps these across restarts.
+//!    node remembers the highest of each shard. The server saves these once a second, for a restart.
 //! 2. **A node that starts serves nothing until it has asked** the other shards what they have seen of its shard. If
 //!    its version is lower even after a read barrier, its directory is an older copy. It does not wait for a shard that
 //!    is down, but asks it later.
@@ -20,6 +20,8 @@
 //!
 //! A suspended shard is already known to have lost writes. Its repair raises its version above all that the others have
 //! seen.
+//!
+//! When shard 0 refuses a report of addresses, it logs both claimants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,12 @@
 //! Gives a drain the sizes and the health of the shards, and finds another target for a job whose target has failed.
+//!
+//! A drain gives the keys to the smallest shards, and divides a range where that evens out their sizes. It passes over
+//! shards that are down or suspended, or whose disk or backups would pause a job. If that leaves none, its jobs wait.
+//! Drained shards get keys only if there is no other shard.
+//!
+//! If a target has been down for `cluster.request_timeout`, or pauses a job for one of those reasons, the rest of the
+//! job goes to the smallest healthy shard. The job keeps its number. Only if the target fails just as it is given a
+//! piece does the drain have to wait for that target.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Spreads the keys over the shards, by size and then by load.
 //!
-//! Once per interval the leader of the catalog shard asks each shard's leader for a *survey* of its ranges, and starts
-//! at most one move job. The balancer provides no safety: its jobs are like those of an operator.
+//! Once per interval (a second) the leader of the catalog shard asks each shard's leader for a *survey* of its ranges,
+//! and starts at most one move job. Each move by load is followed by five minutes of observation. The balancer provides
+//! no safety: its jobs are like those of an operator.
 //!
 //! | Module | Contents |
 //! |---|---|

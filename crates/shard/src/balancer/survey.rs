@@ -2,6 +2,8 @@
 //!
 //! The census advances only while it is asked, by a bounded amount of work. It reads ranges that it has never counted
 //! at full speed. Counting changed buckets again is limited to [`RECOUNT_RATE`] plus twice the rate of writes.
+//!
+//! Full speed is up to 64 MiB/s. A collection above `shards.largest_move` counts with its size on disk if that is more.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,6 +9,13 @@
 //! | the calls of a group that run side by side | 1/2 | they run one after the other |
 //! | medium replies, streamed ranges, stalled clients | 3/4 | they use the main budget, until it is half full |
 //! | replies to writes that fit nowhere else | completely | such writes are refused before they run |
+//!
+//! A connection keeps up to 512 KiB for long requests, and a parsed item counts as 128 bytes. A *medium* reply has 16
+//! to 64 KiB over HTTP or gRPC, and 32 to 64 KiB over RESP. The stream of a range above 16 KiB takes 384 KiB.
+//!
+//! If the main budget has no room either, a read fails as overloaded, and a stream first waits for up to 90 s. A Redis
+//! connection is closed if it stalls: after 0.25 s for replies, and after 0.5 s for commands. The reply to a write is
+//! sent in any case.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,6 +4,16 @@
 //! their buffers between requests, which is faster. Any other frees them, and takes the memory again for each request.
 //! If there is none, the request waits in its socket. Requests of one class cannot take all of it, so writes that wait
 //! for a slow disk do not block reads.
+//!
+//! | Connections | Memory, as a multiple of `limits.inflight_bytes` | Without room |
+//! |---|---|---|
+//! | that keep their buffers between requests | 1 | They free them. |
+//! | that have a request, and keep no buffers | 1.25 for one user's requests of one kind | The request waits. |
+//! | with HTTP/2 | 2, plus 1 for those that are opening or closing | Another connection gets a `GOAWAY`. |
+//!
+//! Other users and kinds have a third more than the 1.25. A connection that got a `GOAWAY` counts until it has closed,
+//! but for at most 5 s. Redis commands below 1 KiB and HTTP/1 probes never wait. A client that stalls, blocks or
+//! watches stops counting.
 
 use std::sync::Arc;
 use std::time::Duration;
