@@ -4,6 +4,11 @@
 //! child are two files like any others, and `mod child;` names nothing. An inline module is part of its file.
 //!
 //! Types are not inferred, so a method counts for the file of its type, and not for that of its `impl`.
+//!
+//! Tests, comments and method calls do not count. A `pub use` counts for the module order, but not for cycles.
+//!
+//! So a parent that holds a child's type forms a cycle with a child that has an `impl` of the parent's type. Put the
+//! child's type and that `impl` in separate files, as `crates/kv/src/txn` does.
 
 mod tests;
 
