@@ -8,11 +8,15 @@
 # unit/type/string. Without one all that concern firn are run. Ends with status 1 if firn fails a test that
 # known.txt does not name, or passes one that it does.
 #
+# Tests that are slow, or need DEBUG or replicas, are left out. A failed test is repeated once by itself. The unit
+# hyperloglog needs a release build or an idle machine.
+#
 # --short runs a few units in about two minutes, without redis-server.
 #
 # `cargo xtask redis-suites --shards` sets RANGE_MOVER. Then one cluster takes the place of Redis, two shards between
 # which ranges move take that of firn, and known-shards.txt that of known.txt, whose tests are skipped. The tests of
-# several databases run too.
+# several databases run too. The run fails if nothing moved. A failed test is not repeated, because its keys might
+# then be in one shard.
 #
 # Needs tclsh, git, and as REDIS_SERVER the release that firn reports, 7.4. The suites are cloned from REDIS_GIT
 # (default: Redis's repository) into the scratch directory, REDIS_DIR (default: target/redis); or name a directory

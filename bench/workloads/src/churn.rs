@@ -1,4 +1,7 @@
 //! Creates collections and indexed documents that expire, as fast as possible, and checks that their space comes back.
+//!
+//! The keys live for five seconds, and a full run takes ten minutes. It fails unless the data files level off, and are
+//! within twice the live data two minutes later.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

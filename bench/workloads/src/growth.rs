@@ -1,4 +1,7 @@
 //! Measures operations at size N and 10 N. Their cost should be about the same.
+//!
+//! N is a size, or a number of earlier operations. The run fails if the CPU time per operation grows more than 2.5
+//! times.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,4 +1,12 @@
 //! Runs a constant load on two shards of three nodes in small containers, and checks that its cost levels off.
+//!
+//! The nodes run for an hour, with default settings in cgroups of 256 MiB. They get about 130 requests and 600 kB a
+//! second in every protocol, with watches, tracking, notifications, new scripts, searches and backups. A leader is
+//! frozen twice a minute, and one disk is slow. The run fails if CPU time per request, memory or disk space grow by
+//! more than 10 % from the middle third to the last, or if a node exceeds the formula of `docs/guides/size.md`.
+//!
+//! A shorter run can fail without a leak: for about 40 minutes, the caches of scripts and blocks still fill, and so do
+//! the allocator's free lists.
 
 mod listeners;
 mod load;
