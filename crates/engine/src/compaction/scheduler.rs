@@ -8,6 +8,10 @@
 //! up to 30 s. Flushes and compactions back off independently. If a compaction cannot read a file, only that file backs
 //! off (see `set_aside`). A failure does not block writes directly: writers stall only when memtables cannot be
 //! flushed. A lack of disk space is the subject of `room`.
+//!
+//! **Low priority never starves the work that writers wait for.** Normally, flushes and compactions yield the CPU, and
+//! compactions run at a low OS priority. Buffered writers do not yield. So a flush stops yielding once a second
+//! memtable waits. Once compactions fall behind, they stop yielding too, and new ones start at normal priority.
 
 pub(crate) mod room;
 
