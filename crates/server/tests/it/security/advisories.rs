@@ -1,5 +1,5 @@
-//! Inputs of the kinds that have harmed Redis. `docs/internals/advisories.md` names these tests. Those of scripts are
-//! in `sandbox`.
+//! Inputs of the kinds that have harmed Redis. `docs/internals/advisories.md` reviews its advisories. The tests of
+//! scripts are in `sandbox`.
 
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
 use firn_testkit::server::Running;
@@ -25,6 +25,7 @@ fn long_name() -> String {
     "a".repeat(6_000) + "b"
 }
 
+/// Covers CVE-2022-36021, CVE-2024-31228.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: cargo xtask test"]
 async fn every_pattern_has_a_step_limit() {
@@ -121,6 +122,8 @@ async fn connect_with_rules(rules: &[&str]) -> (Running, Resp) {
     (server, resp)
 }
 
+/// Covers CVE-2023-41053, CVE-2023-36824, CVE-2024-31227, CVE-2024-51741; fixes without a number for `SORT`,
+/// `GEORADIUS`, `XREAD` and `MSETEX`; a fix without a number for `EVAL`.
 #[tokio::test(flavor = "multi_thread")]
 async fn permissions_cover_the_keys_and_channels_that_a_command_uses() {
     let channels = format!("&{}", costly_pattern());
@@ -144,6 +147,9 @@ async fn permissions_cover_the_keys_and_channels_that_a_command_uses() {
     }
 }
 
+/// Covers CVE-2022-35977, CVE-2021-32761, CVE-2023-22458, CVE-2023-25155, CVE-2022-31144, CVE-2022-35951,
+/// CVE-2025-62507, CVE-2023-28425, CVE-2023-28856, CVE-2018-12453, CVE-2019-10192, CVE-2019-10193, CVE-2025-32023; a
+/// fix without a number for `HGETEX`.
 #[tokio::test(flavor = "multi_thread")]
 async fn extreme_arguments_get_a_reply() {
     let server = Running::start().await;
@@ -191,6 +197,7 @@ async fn extreme_arguments_get_a_reply() {
     }
 }
 
+/// Covers CVE-2025-67733.
 #[tokio::test(flavor = "multi_thread")]
 async fn line_breaks_cannot_forge_a_reply() {
     let server = Running::start().await;

@@ -1,5 +1,5 @@
-//! A script cannot crash, hang or starve the server. `docs/internals/advisories.md` names these tests for Redis's
-//! advisories.
+//! A script cannot crash, hang or starve the server. `docs/internals/advisories.md` reviews the advisories of Redis
+//! that these tests name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +47,7 @@ async fn all_return(scripts: &[(&str, &str)]) {
     }
 }
 
+/// Covers CVE-2025-46817.
 #[tokio::test(flavor = "multi_thread")]
 async fn unpack_refuses_ranges_that_overflow() {
     all_fail(&[
@@ -120,6 +121,7 @@ async fn sizes_and_indexes_are_validated() {
     .await;
 }
 
+/// Covers CVE-2022-24834.
 #[tokio::test(flavor = "multi_thread")]
 async fn nesting_is_limited_whatever_a_script_sets() {
     // Runs `body` under nearly as many nested C calls as Lua allows. This must fit the stack of an unoptimized build.
@@ -175,6 +177,7 @@ async fn nesting_is_limited_whatever_a_script_sets() {
     .await;
 }
 
+/// Covers CVE-2022-24834.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: cargo xtask test"]
 async fn encoders_and_replies_have_a_size_limit() {
@@ -224,6 +227,7 @@ async fn encoders_and_replies_have_a_size_limit() {
     .await;
 }
 
+/// Covers CVE-2024-31449, CVE-2015-8080, CVE-2018-11219, CVE-2020-14147, CVE-2018-11218, CVE-2021-32626.
 #[tokio::test(flavor = "multi_thread")]
 async fn struct_bit_and_msgpack_refuse_extreme_numbers() {
     all_fail(&[
@@ -264,6 +268,7 @@ async fn struct_bit_and_msgpack_refuse_extreme_numbers() {
     .await;
 }
 
+/// Covers CVE-2025-49844, CVE-2025-46819, CVE-2015-4335.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_parser_takes_only_text_and_runs_no_lua_code() {
     all_return(&[
@@ -280,6 +285,7 @@ async fn the_parser_takes_only_text_and_runs_no_lua_code() {
     .await;
 }
 
+/// Covers CVE-2025-46818, CVE-2022-24735, CVE-2022-24736, CVE-2024-46981, CVE-2022-0543, CVE-2021-32672.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_script_changes_nothing_that_the_next_one_sees() {
     let absent = "nonexistent global variable";
