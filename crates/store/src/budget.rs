@@ -16,6 +16,16 @@
 //!
 //! Allowances and connection buffers each have a separate pool as large as the limit, so that slow or numerous clients
 //! cannot use up the memory for requests.
+//!
+//! # What counts
+//!
+//! * A page or an unsent reply counts from 64 KiB on, and a watch event from 256 KiB.
+//! * A command counts what it collects: a script's heap, the data of `SORT`, `ZUNION` or a search, what a transaction
+//!   fetches from other shards, and twice the payload of `DUMP` or of a collection in a range.
+//! * A client's messages, invalidations and `MONITOR` lines count beyond the first 256 KiB, or beyond 32 KiB while its
+//!   socket is full.
+//!
+//! If watches have no room, a stalled one is dropped after 1/30 of `limits.write_timeout`.
 
 mod buffers;
 mod connections;

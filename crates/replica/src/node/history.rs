@@ -53,6 +53,10 @@
 //! of `election_max`. The node follows it with only the check of invariant 1, which misses a fork that has the same log
 //! IDs.
 //!
+//! If the leader has purged the entries in question, only their IDs can be compared. That misses a history which has
+//! reused a term, or has had over 32 terms since. A snapshot then replaces the node's data, or the next comparison of
+//! replicas stops it.
+//!
 //! This module stores nothing, and a restarted node compares again. The server keeps a diverged node stopped across
 //! restarts with a fence in its state file (see `firn-cluster`).
 

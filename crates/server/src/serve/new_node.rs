@@ -4,6 +4,15 @@
 //! this node's address, and leaves a learner behind. That covers the directory, its disk, the peer address with its
 //! certificates, `cluster_id` and `node_id`.
 //!
+//! A node is admitted only if:
+//!
+//! * It can write to its directory, load its peer certificates and listen on its peer address.
+//! * The cluster has the ID in `cluster_id`, or was bootstrapped with that value. `--join` must lead to only one such
+//!   cluster with a leader, and no other one may expect a node at its peer address. It listens there for half a second
+//!   first.
+//! * The leader reaches it at its advertised peer address.
+//! * It has the settings that protect the cluster (see `docs/cluster.md`).
+//!
 //! A crash after admission and before the identity is written leaves a learner that never connects. The next start
 //! replaces it, because it has the same addresses.
 
