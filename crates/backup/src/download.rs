@@ -24,7 +24,8 @@ use crate::storage::ObjectInfo;
 use crate::upload::Progress;
 
 /// Limits and progress reports of a download.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, derive_more::Debug)]
+#[debug("Transfer({limiter:?})")]
 pub struct Transfer<'a> {
     /// Limits the rate, and cancels the download.
     pub limiter: &'a RateLimiter,
@@ -32,14 +33,6 @@ pub struct Transfer<'a> {
     pub max_requests: usize,
     /// Called as the files of the base arrive.
     pub on_progress: &'a dyn Fn(Progress),
-}
-
-impl std::fmt::Debug for Transfer<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Transfer")
-            .field("limiter", &self.limiter)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The download directory of a restore.

@@ -16,18 +16,13 @@ pub const DATA: &str = "data";
 pub const LEASES: &str = "prune";
 
 /// Identifies a chunk: the SHA-256 of its content, or an HMAC if backups are encrypted.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Debug)]
+#[debug("ChunkId({})", self)]
 pub struct ChunkId(pub [u8; 32]);
 
 impl fmt::Display for ChunkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl fmt::Debug for ChunkId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ChunkId({self})")
     }
 }
 

@@ -1,6 +1,5 @@
 //! Rate limiting and cancellation of transfers.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,6 +13,8 @@ use crate::error::{Error, Result};
 const MAX_SLEEP: Duration = Duration::from_millis(100);
 
 /// A byte rate limiter with a cancellation flag. Shared between threads.
+#[derive(derive_more::Debug)]
+#[debug("RateLimiter({rate:?})")]
 pub struct RateLimiter {
     clock: Arc<dyn Clock>,
     /// Bytes per second, or 0 for no limit.
@@ -21,14 +22,6 @@ pub struct RateLimiter {
     /// Monotonic time until which earlier callers have used up the rate.
     busy_until: Mutex<Duration>,
     stopped: Arc<AtomicBool>,
-}
-
-impl fmt::Debug for RateLimiter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RateLimiter")
-            .field("rate", &self.rate)
-            .finish_non_exhaustive()
-    }
 }
 
 impl RateLimiter {

@@ -15,7 +15,6 @@
 //!
 //! So a copy of a store, such as a checkpoint, neither appends to the original's backups nor prunes them.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -159,6 +158,8 @@ struct Observed {
 type Open = dyn Fn(bool) -> Result<Repository> + Send + Sync;
 
 /// Uploads the log and periodic bases of one store.
+#[derive(derive_more::Debug)]
+#[debug("Shipper({settings:?})")]
 pub struct Shipper {
     /// The environment. Its clock must be the wall clock, because restore times are wall times.
     env: Env,
@@ -174,14 +175,6 @@ pub struct Shipper {
     handover: Mutex<Handover>,
     observed: Mutex<Observed>,
     status: Mutex<Status>,
-}
-
-impl fmt::Debug for Shipper {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shipper")
-            .field("settings", &self.settings)
-            .finish_non_exhaustive()
-    }
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -57,7 +57,8 @@ pub fn check_release(node: &str, version: u16) -> Result<(), String> {
 
 /// Identifies a cluster. Chosen at bootstrap and shared by all its nodes. Nodes with different cluster IDs refuse each
 /// other's connections.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("ClusterId({})", self)]
 pub struct ClusterId(pub [u8; 16]);
 
 impl fmt::Display for ClusterId {
@@ -66,12 +67,6 @@ impl fmt::Display for ClusterId {
         let short = self.0.strip_prefix(&[0; 8]);
         let mut bytes = short.unwrap_or(&self.0).iter();
         bytes.try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl fmt::Debug for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ClusterId({self})")
     }
 }
 

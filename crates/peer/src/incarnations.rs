@@ -14,7 +14,6 @@
 //! and can no longer detect a peer that was wiped before.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -31,16 +30,12 @@ const VERSION: u32 = 1;
 pub const MAX_INCARNATIONS: usize = 4096;
 
 /// The recorded incarnations, backed by the `PEERS` file.
+#[derive(derive_more::Debug)]
+#[debug("Incarnations")]
 pub(crate) struct Incarnations {
     fs: Arc<dyn Fs>,
     root: PathBuf,
     seen: Mutex<BTreeMap<NodeId, u64>>,
-}
-
-impl fmt::Debug for Incarnations {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Incarnations").finish_non_exhaustive()
-    }
 }
 
 impl Incarnations {

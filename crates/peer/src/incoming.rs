@@ -32,7 +32,6 @@
 //! Work that a request has already handed to the node continues, but the response is lost.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::mem::discriminant;
@@ -98,6 +97,8 @@ impl Handler for Node {
 }
 
 /// A bound peer listener that is not accepting connections yet.
+#[derive(derive_more::Debug)]
+#[debug("Listener({address:?})")]
 pub struct Listener {
     pub(crate) listener: TcpListener,
     pub(crate) address: SocketAddr,
@@ -108,14 +109,6 @@ pub struct Listener {
     pub(crate) shard_handler: Arc<HandlerSlot>,
     pub(crate) callers: Arc<Callers>,
     pub(crate) closed: watch::Receiver<bool>,
-}
-
-impl fmt::Debug for Listener {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Listener")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Identifies the caller of a connection. Each caller has at most one connection at a time.

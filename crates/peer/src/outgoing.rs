@@ -152,6 +152,8 @@ struct Channel {
 }
 
 /// The outgoing channels to the nodes of one cluster.
+#[derive(derive_more::Debug)]
+#[debug("ChannelPool")]
 pub(crate) struct ChannelPool {
     /// For the class `shard`: this node's identity, and the shard that it calls.
     shards: Option<(Identity, ShardId)>,
@@ -168,12 +170,6 @@ pub(crate) struct ChannelPool {
     /// operator.
     pub(crate) replacement: Mutex<Option<String>>,
     closed: watch::Receiver<bool>,
-}
-
-impl fmt::Debug for ChannelPool {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChannelPool").finish_non_exhaustive()
-    }
 }
 
 fn unreachable<T>(detail: impl Into<String>) -> Result<T, TransportError> {

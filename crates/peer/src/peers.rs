@@ -1,7 +1,6 @@
 //! A node's peer transport: outgoing connections and the listener.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +31,8 @@ use crate::votes::{ABSTAINS, GatedHandler, Voting};
 type ShardPools = BTreeMap<(StoreId, ShardId, ShardId), Arc<ChannelPool>>;
 
 /// A node's connections to its peers. Implements [`Transport`].
+#[derive(derive_more::Debug)]
+#[debug("Peers({:?})", options.node)]
 pub struct Peers {
     options: Arc<PeerOptions>,
     incarnations: Arc<Incarnations>,
@@ -43,14 +44,6 @@ pub struct Peers {
     callers: Arc<Callers>,
     voting: Arc<Mutex<Voting>>,
     close: watch::Sender<bool>,
-}
-
-impl fmt::Debug for Peers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Peers")
-            .field("node", &self.options.node)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Peers {

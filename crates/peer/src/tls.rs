@@ -179,19 +179,13 @@ struct LoadedFiles {
 }
 
 /// A reloadable TLS configuration.
+#[derive(derive_more::Debug)]
+#[debug("Tls({files:?})")]
 pub struct Tls {
     files: Files,
     fs: Arc<dyn Fs>,
     clock: Arc<dyn Clock>,
     configs: ArcSwap<Configs>,
-}
-
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tls")
-            .field("files", &self.files)
-            .finish_non_exhaustive()
-    }
 }
 
 #[derive(Debug)]

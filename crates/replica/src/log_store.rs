@@ -52,7 +52,6 @@
 //! Older ones are read from disk.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -164,17 +163,10 @@ impl Committed {
 }
 
 /// The Raft log. Clones are cheap and share the log.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("LogStore({:?})", shared.dir)]
 pub struct LogStore {
     shared: Arc<Shared>,
-}
-
-impl fmt::Debug for LogStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogStore")
-            .field("dir", &self.shared.dir)
-            .finish_non_exhaustive()
-    }
 }
 
 impl LogStore {

@@ -31,7 +31,6 @@
 //! The old state is closed and removed, so its readers get an error. New readers get the new state.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -93,7 +92,8 @@ const MUST_DISCARD: &str = "this node is too far behind for the leader's log, an
 pub type ApplyListener = Arc<dyn Fn(&Entry, &[Outcome]) + Send + Sync>;
 
 /// The engine's handle to the Raft log. It is created before the log is open.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("LogLink")]
 pub(crate) struct LogLink {
     store: OnceLock<LogStore>,
     /// The receipts as of the last applied entry. They change only under the engine's commit lock.
@@ -102,12 +102,6 @@ pub(crate) struct LogLink {
     coverage: Mutex<Coverage>,
     /// The index of changes for watches. Unset in offline tools, and if the options retain no changes.
     change_index: OnceLock<Arc<ChangeIndex>>,
-}
-
-impl fmt::Debug for LogLink {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogLink").finish_non_exhaustive()
-    }
 }
 
 impl LogLink {
@@ -386,15 +380,10 @@ impl Shared {
 }
 
 /// The Raft state machine. Cheap to clone; all clones share one state.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("StateMachine")]
 pub(crate) struct StateMachine {
     shared: Arc<Shared>,
-}
-
-impl fmt::Debug for StateMachine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateMachine").finish_non_exhaustive()
-    }
 }
 
 /// An opened engine, with the log position and Raft metadata from its manifest.

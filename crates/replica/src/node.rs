@@ -45,7 +45,6 @@
 //! leader has given up its lease.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -261,17 +260,10 @@ struct Inner {
 }
 
 /// Handle to a running node. Clones are cheap and share the node, which runs until [`Node::shutdown`].
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Node({:?})", inner.id)]
 pub struct Node {
     inner: Arc<Inner>,
-}
-
-impl fmt::Debug for Node {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node")
-            .field("id", &self.inner.id)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The current leader, from this node's point of view.

@@ -13,7 +13,6 @@
 //! suspended, so that a leader notices if its lease expired during a suspend.
 
 use std::cell::RefCell;
-use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -44,18 +43,12 @@ struct State {
 }
 
 /// Pauses or kills a simulated node's tasks, and sets its clock rate.
+#[derive(derive_more::Debug)]
+#[debug("SimProcess({rate_ppm:?})")]
 pub struct SimProcess {
     origin: Instant,
     rate_ppm: u64,
     state: Mutex<State>,
-}
-
-impl fmt::Debug for SimProcess {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimProcess")
-            .field("rate_ppm", &self.rate_ppm)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Restores the thread's previous simulated process on drop, even if the task panics.

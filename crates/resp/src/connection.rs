@@ -509,6 +509,8 @@ impl Drop for Registration {
 }
 
 /// A client that has connected.
+#[derive(derive_more::Debug)]
+#[debug("Accepted({address:?})")]
 pub struct Accepted {
     /// The client's byte stream, after any TLS handshake.
     pub stream: Box<dyn ClientStream>,
@@ -518,12 +520,6 @@ pub struct Accepted {
     pub local_address: String,
     /// The first DNS name in the client's certificate.
     pub certificate_name: Option<Arc<str>>,
-}
-
-impl std::fmt::Debug for Accepted {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Accepted").field(&self.address).finish()
-    }
 }
 
 /// Serves a client until the connection closes.

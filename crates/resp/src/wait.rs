@@ -2,7 +2,6 @@
 //!
 //! A command never awaits. It returns a [`Suspension`]. The connection waits, and runs the command again.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -47,13 +46,9 @@ pub enum SessionWait {
 }
 
 /// The work of a [`SessionWait::Lookup`].
+#[derive(derive_more::Debug)]
+#[debug("Lookup")]
 pub struct Lookup(pub(crate) BoxFuture<'static, WaitResult>);
-
-impl fmt::Debug for Lookup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Lookup")
-    }
-}
 
 /// The result of a [`Lookup`], which the command takes when it runs again.
 #[derive(Debug)]

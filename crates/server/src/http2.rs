@@ -62,15 +62,10 @@ const MAX_ERROR_RESETS: usize = 256;
 type Stream = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Executor that collects the request futures that hyper spawns.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Streams")]
 pub(crate) struct Streams {
     started_streams: Arc<Mutex<Vec<Stream>>>,
-}
-
-impl std::fmt::Debug for Streams {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Streams").finish_non_exhaustive()
-    }
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Streams {

@@ -183,6 +183,8 @@ enum Position {
 }
 
 /// An iterator that merges a scan of the store with a transaction's uncommitted writes.
+#[derive(derive_more::Debug)]
+#[debug("RangeIter")]
 pub struct RangeIter<'w> {
     scan: Option<Scan>,
     position: Position,
@@ -191,12 +193,6 @@ pub struct RangeIter<'w> {
     /// The next uncommitted write, and those after it.
     next_pending: Option<PendingEntry<'w>>,
     pending: Option<PendingWrites<'w>>,
-}
-
-impl std::fmt::Debug for RangeIter<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RangeIter").finish_non_exhaustive()
-    }
 }
 
 impl<'w> RangeIter<'w> {

@@ -22,17 +22,13 @@ const DAY_MS: u64 = 24 * 3_600_000;
 const PAGE_ENTRIES: usize = if cfg!(test) { 2 } else { 32_768 };
 
 /// A backup destination in a directory.
+#[derive(derive_more::Debug)]
+#[debug("{}", root.display())]
 pub struct Directory {
     env: Env,
     root: PathBuf,
     /// When `tmp/` is next searched for leftovers, in Unix milliseconds.
     next_cleanup_ms: AtomicU64,
-}
-
-impl fmt::Debug for Directory {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.root.display())
-    }
 }
 
 fn failed(error: impl fmt::Display) -> Error {

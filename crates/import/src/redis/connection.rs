@@ -1,7 +1,6 @@
 //! Connections to a Redis or Valkey server.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::io::{self, BufReader, Write as _};
 use std::time::Duration;
 
@@ -31,8 +30,9 @@ const TRANSIENT_ERRORS: [&str; 9] = [
 /// The advice attached to transient errors. [`is_transient`] recognizes them by this text.
 const TRANSIENT_ADVICE: &str = "the source cannot serve this for the moment: try again";
 
-/// The address and credentials of a server.
-#[derive(Clone)]
+/// The address and credentials of a server. Its `Debug` output shows no credentials.
+#[derive(Clone, derive_more::Debug)]
+#[debug("{}", self.address())]
 pub struct Source {
     host: String,
     port: u16,
@@ -47,15 +47,9 @@ pub struct Source {
     pub(super) accepts_missing: bool,
 }
 
-/// Shows no credentials.
-impl fmt::Debug for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.address())
-    }
-}
-
 /// Settings of a [`Source`] that are not part of its URL.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Secrets")]
 pub struct Secrets {
     /// The password, if the URL has none.
     pub password: Option<Password>,
@@ -67,12 +61,6 @@ pub struct Secrets {
     pub name: Option<String>,
     /// A client certificate and its key, in PEM.
     pub identity: Option<(Vec<u8>, Vec<u8>)>,
-}
-
-impl fmt::Debug for Secrets {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Secrets").finish_non_exhaustive()
-    }
 }
 
 impl Secrets {

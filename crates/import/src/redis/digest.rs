@@ -213,16 +213,11 @@ pub enum Summarized {
 }
 
 /// Summarizes keys, one after the other.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Summarizer")]
 pub struct Summarizer {
     /// The earlier parts of a collection.
     unfinished: Option<Digest>,
-}
-
-impl std::fmt::Debug for Summarizer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Summarizer").finish_non_exhaustive()
-    }
 }
 
 impl Summarizer {

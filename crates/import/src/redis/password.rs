@@ -1,6 +1,5 @@
 //! The password for a source, which may be a token that is renewed while a migration runs.
 
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Reads the newest password. `None` if there is none at the moment.
@@ -12,16 +11,11 @@ struct State {
 }
 
 /// A password. Clones share its state.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Password")]
 pub struct Password {
     state: Arc<Mutex<State>>,
     renew: Option<Arc<ReadPassword>>,
-}
-
-impl fmt::Debug for Password {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Password").finish_non_exhaustive()
-    }
 }
 
 impl Password {

@@ -6,7 +6,6 @@ pub mod keyspace;
 pub mod maxmemory;
 mod remote_writes;
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -23,6 +22,8 @@ use crate::state::maxmemory::MaxMemory;
 use crate::storage::rank_index::NodeCache;
 
 /// The keys and typed values of one store.
+#[derive(derive_more::Debug)]
+#[debug("Kv({store:?})")]
 pub struct Kv {
     /// The data.
     pub store: Arc<Store>,
@@ -35,14 +36,6 @@ pub struct Kv {
     max_memory: MaxMemory,
     /// The last result of [`Kv::unique_time`].
     last_time_micros: AtomicU64,
-}
-
-impl fmt::Debug for Kv {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Kv")
-            .field("store", &self.store)
-            .finish_non_exhaustive()
-    }
 }
 
 /// An instant that no other caller of [`Kv::unique_time`] gets.

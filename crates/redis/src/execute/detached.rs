@@ -50,13 +50,9 @@ pub enum Attempted {
 }
 
 /// The result of one request in an attempt, which is valid only if the attempt's reads pass validation.
+#[derive(derive_more::Debug)]
+#[debug("Unvalidated")]
 pub struct Unvalidated(Box<CommandJob>);
-
-impl std::fmt::Debug for Unvalidated {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Unvalidated").finish_non_exhaustive()
-    }
-}
 
 impl Unvalidated {
     /// The response. `versions` are those of the attempt's batch. It has no commit and no log index, because those

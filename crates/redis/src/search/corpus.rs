@@ -51,6 +51,8 @@ pub struct Unfinished {
 }
 
 /// The data that a search reads: one namespace of a snapshot, corrected for unresolved transactions.
+#[derive(derive_more::Debug)]
+#[debug("Source")]
 pub struct Source<'a> {
     /// The database.
     pub db: &'a Db,
@@ -64,12 +66,6 @@ pub struct Source<'a> {
     pub unfinished: Option<Unfinished>,
     /// Receives the key and the deadline of each expiring document that is read, in Unix milliseconds.
     pub on_deadline: &'a dyn Fn(&[u8], u64),
-}
-
-impl std::fmt::Debug for Source<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Source").finish_non_exhaustive()
-    }
 }
 
 /// A context that reads one namespace of a snapshot, with all permissions.

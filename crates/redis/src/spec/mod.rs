@@ -156,6 +156,8 @@ const fn has_word(text: &[u8], word: &[u8]) -> bool {
 }
 
 /// An entry of a command table. `R` is the type of the handler.
+#[derive(derive_more::Debug)]
+#[debug("Command({name:?})")]
 pub struct Command<R> {
     /// The name in lower case.
     pub name: &'static str,
@@ -181,14 +183,6 @@ pub struct Command<R> {
     pub facts: Facts,
     /// The handler.
     pub run: R,
-}
-
-impl<R> std::fmt::Debug for Command<R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Command")
-            .field("name", &self.name)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<R> Command<R> {
@@ -518,17 +512,13 @@ impl<R> Command<R> {
 pub const SLOTS: usize = 1024;
 
 /// A command table with lookup by name.
+#[derive(derive_more::Debug)]
+#[debug("Table")]
 pub struct Table<R: 'static> {
     /// One row per command.
     pub rows: &'static [Command<R>],
     /// Hash index from name to row. Uses open addressing and is less than half full.
     index: [u16; SLOTS],
-}
-
-impl<R> std::fmt::Debug for Table<R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Table").finish_non_exhaustive()
-    }
 }
 
 /// FNV-1a hash of a name, whatever its case.

@@ -5,7 +5,6 @@ pub mod parameters;
 pub(crate) mod result_quota;
 pub mod script_registry;
 
-use std::fmt;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -37,6 +36,8 @@ pub trait CreateNamespace: Send + Sync {
 }
 
 /// Runs Redis commands on one store.
+#[derive(derive_more::Debug)]
+#[debug("Redis({store:?})")]
 pub struct Redis {
     /// The data.
     pub store: Arc<Store>,
@@ -60,14 +61,6 @@ pub struct Redis {
     notify_flags: AtomicU32,
     namespace_creator: OnceLock<Weak<dyn CreateNamespace>>,
     instance_id: OnceLock<String>,
-}
-
-impl fmt::Debug for Redis {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Redis")
-            .field("store", &self.store)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Redis {

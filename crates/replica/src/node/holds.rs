@@ -10,7 +10,6 @@
 //!    new hold cannot get in between.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,6 +73,8 @@ impl Drop for ProposalPermit<'_> {
 }
 
 /// Keeps the leader from proposing writes until it is dropped, or for 100 ms.
+#[derive(derive_more::Debug)]
+#[debug("WriteHold")]
 pub struct WriteHold {
     inner: Arc<Inner>,
     id: u64,
@@ -88,12 +89,6 @@ pub struct HoldCost {
     pub duration: Duration,
     /// Whether any write had to wait for the hold.
     pub has_delayed_writes: bool,
-}
-
-impl fmt::Debug for WriteHold {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WriteHold").finish_non_exhaustive()
-    }
 }
 
 impl WriteHold {

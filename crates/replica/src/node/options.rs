@@ -1,6 +1,5 @@
 //! The options and the environment with which a node starts.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,8 @@ use crate::transport::Transport;
 use crate::types::NodeId;
 
 /// Options for starting a node.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("NodeOptions({id:?}, {root:?})")]
 pub struct NodeOptions {
     /// The node's ID. No other node of the cluster may ever have used it.
     pub id: NodeId,
@@ -74,15 +74,6 @@ impl NodeOptions {
             transfer: TransferOptions::default(),
             listener: None,
         }
-    }
-}
-
-impl fmt::Debug for NodeOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeOptions")
-            .field("id", &self.id)
-            .field("root", &self.root)
-            .finish_non_exhaustive()
     }
 }
 

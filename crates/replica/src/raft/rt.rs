@@ -7,7 +7,6 @@
 
 use std::cell::RefCell;
 use std::convert::Infallible;
-use std::fmt;
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::sync::Arc;
@@ -120,13 +119,9 @@ impl openraft_rt::Instant for LocalInstant {
 
 /// The runtime adapter. Only openraft's test suite creates a value of this type; a node uses the runtime in which it is
 /// started.
+#[derive(derive_more::Debug)]
+#[debug("Runtime")]
 pub(crate) struct Runtime(tokio::runtime::Runtime);
-
-impl fmt::Debug for Runtime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Runtime")
-    }
-}
 
 impl AsyncRuntime for Runtime {
     type JoinError = tokio::task::JoinError;

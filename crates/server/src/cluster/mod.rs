@@ -46,7 +46,6 @@ mod shard_network;
 pub mod stopped;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -112,6 +111,8 @@ struct Standbys {
 }
 
 /// A running node, with its network, identity and readiness state.
+#[derive(derive_more::Debug)]
+#[debug("Cluster({identity:?})")]
 pub struct Cluster {
     node: Node,
     /// Taken by `close`.
@@ -135,14 +136,6 @@ pub struct Cluster {
     checks_replicas: bool,
     /// Serializes admissions, so that no ID is assigned twice.
     admitting: tokio::sync::Mutex<()>,
-}
-
-impl fmt::Debug for Cluster {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cluster")
-            .field("identity", &self.identity)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Bootstraps a cluster with `dir` as its first node, unless `dir` is a node already. Existing data is kept.

@@ -1,12 +1,11 @@
 //! The password that the environment gives to the user `default`.
 
-use std::fmt;
-
 /// The variable with the password. `FIRN_PASSWORD` is the one with which the `firn` command logs in.
 pub const PASSWORD_VARIABLE: &str = "FIRN_REQUIREPASS";
 
 /// A password that debug output does not show.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("Password")]
 pub struct Password(String);
 
 impl Password {
@@ -27,11 +26,5 @@ impl Password {
 
     pub(crate) fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
-    }
-}
-
-impl fmt::Debug for Password {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Password")
     }
 }

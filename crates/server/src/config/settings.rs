@@ -1,6 +1,5 @@
 //! The table of settings, and the functions that parse and print each value type.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,6 +12,8 @@ use crate::config::typed::ClusterId;
 use crate::config::{AUTO, Config, LogFormat, RespMode};
 
 /// The definition of one setting.
+#[derive(derive_more::Debug)]
+#[debug("Setting({key:?})")]
 pub struct Setting {
     /// The key in the file; a dot separates table and key.
     pub key: &'static str,
@@ -28,14 +29,6 @@ pub struct Setting {
     pub help: &'static str,
     pub(super) set: fn(&mut Config, &str) -> Result<(), String>,
     pub(super) get: fn(&Config) -> String,
-}
-
-impl fmt::Debug for Setting {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Setting")
-            .field("key", &self.key)
-            .finish_non_exhaustive()
-    }
 }
 
 macro_rules! settings {

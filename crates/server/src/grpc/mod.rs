@@ -87,15 +87,11 @@ type Reflection = Box<
 >;
 
 /// The gRPC front end. It holds the reflection services.
+#[derive(derive_more::Debug)]
+#[debug("GrpcFrontend")]
 pub(crate) struct GrpcFrontend {
     reflection_v1: Option<Reflection>,
     reflection_v1alpha: Option<Reflection>,
-}
-
-impl std::fmt::Debug for GrpcFrontend {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GrpcFrontend").finish_non_exhaustive()
-    }
 }
 
 /// Returns whether `request` is a gRPC call.

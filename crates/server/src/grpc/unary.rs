@@ -113,13 +113,9 @@ pub(super) fn with_body(body: CallBody) -> Reply {
 }
 
 /// Messages with their prefixes. An error is the status of the call.
+#[derive(derive_more::Debug)]
+#[debug("Messages")]
 pub(crate) struct Messages(pub(super) Pin<Box<dyn Stream<Item = Result<Bytes, Status>> + Send>>);
-
-impl std::fmt::Debug for Messages {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Messages").finish_non_exhaustive()
-    }
-}
 
 /// The body of a reply.
 #[derive(Debug, Default)]

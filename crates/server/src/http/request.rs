@@ -14,6 +14,8 @@ use crate::net::timeouts::Activity;
 use crate::telemetry::metrics::Metrics;
 
 /// Records the request on drop, which happens when the reply has been sent or the client has disconnected.
+#[derive(derive_more::Debug)]
+#[debug("Request")]
 pub(crate) struct Request {
     service: Core,
     metrics: Arc<Metrics>,
@@ -35,12 +37,6 @@ struct Outcome {
     /// Whether the request is a group. The metrics then count each of its calls instead of the request.
     is_counted_by_calls: bool,
     listed: Option<Listed>,
-}
-
-impl std::fmt::Debug for Request {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Request").finish_non_exhaustive()
-    }
 }
 
 impl Request {

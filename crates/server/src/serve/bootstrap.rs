@@ -21,7 +21,6 @@
 //! member's call. With `cluster_id`, only the clusters that it accepts count.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,6 +132,8 @@ pub(crate) struct Round {
 }
 
 /// Bootstrap state and HTTP server of a node that belongs to no cluster yet.
+#[derive(derive_more::Debug)]
+#[debug("Bootstrap({claim:?})")]
 pub struct Bootstrap {
     /// This node's claim, if it may bootstrap a cluster.
     claim: Option<u64>,
@@ -151,14 +152,6 @@ pub struct Bootstrap {
     /// Serves the listener of [`Bootstrap::serve_during`].
     http: Arc<EarlyHttp>,
     state: Mutex<State>,
-}
-
-impl fmt::Debug for Bootstrap {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Bootstrap")
-            .field("claim", &self.claim)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Bootstrap {

@@ -132,6 +132,8 @@ enum ExpiryWait {
 }
 
 /// A scan in progress.
+#[derive(derive_more::Debug)]
+#[debug("RangeScan({query:?}, {count:?})")]
 pub struct RangeScan<S> {
     /// The receiver of the entries.
     pub sink: S,
@@ -158,15 +160,6 @@ pub struct RangeScan<S> {
     /// Set if a logged-in user streams the range. The user's permission is checked before each chunk.
     pub(super) permit: Option<Permit>,
     memory: ScanMemory,
-}
-
-impl<S> std::fmt::Debug for RangeScan<S> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RangeScan")
-            .field("query", &self.query)
-            .field("count", &self.count)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<S: Sink> RangeScan<S> {

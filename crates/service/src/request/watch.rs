@@ -87,6 +87,8 @@ impl Heartbeat {
 }
 
 /// A watch in progress.
+#[derive(derive_more::Debug)]
+#[debug("Feed({watch:?})")]
 pub struct Feed<S> {
     /// The receiver of the changes.
     pub sink: S,
@@ -149,14 +151,6 @@ fn counted_bytes(batch: &WatchBatch, has_values: bool) -> usize {
         return 0;
     }
     batch.memory_bytes()
-}
-
-impl<S> std::fmt::Debug for Feed<S> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Feed")
-            .field("watch", &self.watch)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Maximum number of filtered-out batches that one `Feed::fill` skips.

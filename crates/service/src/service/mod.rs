@@ -5,7 +5,6 @@
 
 mod members;
 
-use std::fmt;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -47,7 +46,8 @@ use crate::service::members::MembersCall;
 use crate::temp_checkpoints::TempCheckpoints;
 
 /// The service without a caller: its components, but no requests. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Core({:?})", self.store().parts)]
 pub struct Core {
     pub(crate) inner: Arc<Inner>,
 }
@@ -114,14 +114,6 @@ pub(crate) type AdminHandler =
 /// Runs before a checkpoint, and may block.
 pub(crate) type CheckpointHook =
     Arc<dyn Fn(&Core) -> crate::data_time::CheckpointOrigin + Send + Sync>;
-
-impl fmt::Debug for Core {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Core")
-            .field("parts", &self.store().parts)
-            .finish_non_exhaustive()
-    }
-}
 
 impl Deref for Service {
     type Target = Core;

@@ -1,7 +1,6 @@
 //! What a node remembers about moves. A restart loses it, which affects only counts and timing, and
 //! makes the copy of a large collection start again.
 
-use std::fmt;
 use std::time::Duration;
 
 use firn_common::{SpanMap, wire_enum};
@@ -82,10 +81,6 @@ pub(crate) struct Scheduled {
 }
 
 /// Says why this node's shard should take no pieces for now. May block.
+#[derive(derive_more::Debug)]
+#[debug("MoveGate")]
 pub(crate) struct MoveGate(pub(crate) Box<dyn Fn() -> Option<String> + Send + Sync>);
-
-impl fmt::Debug for MoveGate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("MoveGate")
-    }
-}

@@ -2,7 +2,6 @@
 //!
 //! It holds the components weakly, because they hold the table in order to send calls.
 
-use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use firn_common::BoxFuture;
@@ -27,17 +26,13 @@ pub(super) struct Handler {
 }
 
 /// The handlers, by kind.
+#[derive(derive_more::Debug)]
+#[debug("Handlers")]
 pub(super) struct Handlers([OnceLock<Handler>; KINDS]);
 
 impl Default for Handlers {
     fn default() -> Self {
         Self([const { OnceLock::new() }; KINDS])
-    }
-}
-
-impl fmt::Debug for Handlers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Handlers")
     }
 }
 

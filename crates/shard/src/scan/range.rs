@@ -359,17 +359,15 @@ pub trait ChunkSource: Send + Sync {
 }
 
 /// Where the entries of a [`ShardedScan`] are.
+#[derive(derive_more::Debug)]
 pub enum ShardedEntries {
     /// All in this snapshot of the own shard.
+    #[debug("Local")]
     Local(CollectionSnapshot),
     /// Already fetched.
+    #[debug("Complete")]
     Complete(VecDeque<EntryChunk>),
     /// Still to be fetched.
+    #[debug("Streamed")]
     Streamed(Box<dyn ChunkSource>),
-}
-
-impl std::fmt::Debug for ShardedEntries {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ShardedEntries").finish_non_exhaustive()
-    }
 }

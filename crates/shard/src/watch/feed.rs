@@ -141,6 +141,8 @@ impl Source {
 }
 
 /// A watch over all shards. It holds no thread, and none of its methods blocks.
+#[derive(derive_more::Debug)]
+#[debug("ShardFeed")]
 pub struct ShardFeed<S> {
     /// The receiver of the changes.
     pub sink: S,
@@ -167,12 +169,6 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let open = &self.watcher.open;
         open.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl<S> std::fmt::Debug for ShardFeed<S> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ShardFeed").finish_non_exhaustive()
     }
 }
 

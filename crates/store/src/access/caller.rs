@@ -1,6 +1,5 @@
 //! The identity and permissions of the client that sent a request.
 
-use std::fmt;
 use std::sync::Arc;
 
 use firn_io::codec::{Reader, put_bytes, put_u8, put_varint_u64};
@@ -27,7 +26,8 @@ const STAMPED_USER_TAG: u8 = 2;
 pub type UsersStamp = u64;
 
 /// A client's identity and permissions. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Caller({:?})", self.name())]
 pub struct Caller(Option<Arc<Identity>>, Option<Login>);
 
 /// Binds a caller to the credential that it presented.
@@ -47,12 +47,6 @@ struct Identity {
     is_admin: bool,
     users_stamp: Option<UsersStamp>,
     scopes: RwLock<Vec<(Box<str>, Scope)>>,
-}
-
-impl fmt::Debug for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Caller").field(&self.name()).finish()
-    }
 }
 
 impl Caller {

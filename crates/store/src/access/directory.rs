@@ -46,9 +46,10 @@ pub struct Settings {
 }
 
 /// The credentials that a client presents.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub enum Credentials {
     /// A user name and a password. The password may be a token.
+    #[debug("Password")]
     Password {
         /// The name of the user.
         user: String,
@@ -56,16 +57,8 @@ pub enum Credentials {
         password: Vec<u8>,
     },
     /// A token, or the administrator's secret.
+    #[debug("Token")]
     Token(Vec<u8>),
-}
-
-impl std::fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Password { .. } => "Password",
-            Self::Token(_) => "Token",
-        })
-    }
 }
 
 /// An immutable snapshot of users and roles.

@@ -21,16 +21,12 @@ impl<K> Default for Queues<K> {
 }
 
 /// The head of a queue. Dropping it admits the next task.
+#[derive(derive_more::Debug)]
+#[debug("QueuePermit")]
 pub struct QueuePermit<K: Eq + Hash> {
     locks: Locks<K>,
     key: K,
     guard: Option<OwnedMutexGuard<()>>,
-}
-
-impl<K: Eq + Hash> std::fmt::Debug for QueuePermit<K> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("QueuePermit").finish_non_exhaustive()
-    }
 }
 
 impl<K: Clone + Eq + Hash> Queues<K> {

@@ -27,14 +27,9 @@ const SHA256: &str = "sha256:";
 const TOKEN_RANDOM_CHARS: usize = 43;
 
 /// The SHA-256 of a secret.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Debug)]
+#[debug("Digest")]
 pub struct Digest([u8; 32]);
-
-impl fmt::Debug for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Digest")
-    }
-}
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -159,15 +154,11 @@ pub fn without_value(message: &str) -> String {
 }
 
 /// A bounded set of pairs of a stored hash and a password, kept as keyed digests.
+#[derive(derive_more::Debug)]
+#[debug("PasswordCache")]
 pub struct PasswordCache {
     key: [u8; 32],
     digests: Mutex<HashSet<Digest>>,
-}
-
-impl fmt::Debug for PasswordCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PasswordCache").finish_non_exhaustive()
-    }
 }
 
 impl Default for PasswordCache {

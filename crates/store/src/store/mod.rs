@@ -21,7 +21,6 @@ pub mod system;
 pub mod users;
 pub mod write;
 
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -81,6 +80,8 @@ pub struct Parts {
 }
 
 /// One database or one cluster node, with the limits, users and threads of its server.
+#[derive(derive_more::Debug)]
+#[debug("Store({parts:?})")]
 pub struct Store {
     /// The data.
     pub backend: Backend,
@@ -98,14 +99,6 @@ pub struct Store {
     /// The watches' part of the budget.
     pub watch_memory: WatchMemory,
     access: Access,
-}
-
-impl fmt::Debug for Store {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Store")
-            .field("parts", &self.parts)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Store {

@@ -41,6 +41,8 @@ const LINGER: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The transaction executor of a server.
+#[derive(derive_more::Debug)]
+#[debug("Executor")]
 pub struct Executor {
     pub(super) store: Backend,
     pub(super) pool: Pool,
@@ -54,12 +56,6 @@ pub struct Executor {
     is_following: AtomicBool,
     /// The writers that the engine has told to wait.
     pub backpressure: Backpressure,
-}
-
-impl std::fmt::Debug for Executor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Executor").finish_non_exhaustive()
-    }
 }
 
 /// The latches that a group holds. Dropping this value releases them, and starts the queued jobs as the next group.
@@ -108,17 +104,13 @@ impl Latched {
 }
 
 /// The caller's handle to a job. Dropping it cancels the job, unless the job's writes have already been submitted.
+#[derive(derive_more::Debug)]
+#[debug("Running")]
 pub struct Running<'a, J> {
     executor: &'a Executor,
     result: oneshot::Receiver<Finished>,
     position: Option<QueuePosition>,
     job: PhantomData<fn() -> J>,
-}
-
-impl<J> std::fmt::Debug for Running<'_, J> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Running").finish_non_exhaustive()
-    }
 }
 
 impl<J: Job> Running<'_, J> {

@@ -2,7 +2,6 @@
 //!
 //! The `object_store` crate implements their protocols. This module supplies the HTTP connections and TLS below it.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -108,6 +107,9 @@ impl Drop for BackgroundRuntime {
 }
 
 /// A destination in an object store.
+/// Its `Debug` output omits the credentials, which that of the library would show.
+#[derive(derive_more::Debug)]
+#[debug("Cloud({:?})", client.context.address)]
 struct Cloud {
     client: StoreClient,
     /// The server does not support bulk deletes.
@@ -119,14 +121,6 @@ struct Cloud {
     /// The bucket rejects writes that could replace an object.
     needs_condition: AtomicBool,
     runtime: BackgroundRuntime,
-}
-
-/// Omits the credentials, which the library's `Debug` output would show.
-impl fmt::Debug for Cloud {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let address = &self.client.context.address;
-        f.debug_tuple("Cloud").field(address).finish()
-    }
 }
 
 impl Cloud {

@@ -1,7 +1,6 @@
 //! A read-only view of the earlier versions in a versioned S3 bucket, for backups that were deleted or overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::ops::Bound;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -20,15 +19,11 @@ struct Chosen {
 }
 
 /// The objects of a bucket, each in one version.
+#[derive(derive_more::Debug)]
+#[debug("{cloud:?}")]
 pub(super) struct Versions {
     cloud: Cloud,
     objects: BTreeMap<String, Chosen>,
-}
-
-impl fmt::Debug for Versions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.cloud.fmt(f)
-    }
 }
 
 impl Versions {

@@ -65,17 +65,12 @@ struct Queue {
 }
 
 /// The queues of one coordinator. Each exists for as long as a transaction or a group holds its permit.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Queues")]
 pub(super) struct Queues {
     last_number: u64,
     by_key: BTreeMap<u64, u64>,
     queues: BTreeMap<u64, Queue>,
-}
-
-impl std::fmt::Debug for Queues {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Queues").finish_non_exhaustive()
-    }
 }
 
 impl Queues {

@@ -30,6 +30,8 @@ use crate::request::group::step::{LoneCall, MAX_CALLS, Outcome, Progress};
 const LONE_CALL_BYTES: usize = 8 << 10;
 
 /// The running calls of a group. Dropping this value cancels them, like a client's disconnect.
+#[derive(derive_more::Debug)]
+#[debug("Outcomes")]
 pub struct Outcomes {
     finished: Vec<Outcome>,
     /// The size of the values in `finished`.
@@ -46,12 +48,6 @@ pub struct Outcomes {
     busy_groups: Weak<()>,
     own_reference: Option<Arc<()>>,
     demand: Arc<Notify>,
-}
-
-impl std::fmt::Debug for Outcomes {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Outcomes").finish_non_exhaustive()
-    }
 }
 
 impl Outcomes {
