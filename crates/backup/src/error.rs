@@ -1,9 +1,7 @@
 //! Backup errors.
 
-use std::fmt;
-
 /// A backup error, with a message for the operator.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
 #[non_exhaustive]
 pub enum Error {
     /// The request or configuration is invalid, or the requested backup does not exist.
@@ -15,6 +13,7 @@ pub enum Error {
     /// The database or the local disk failed.
     Engine(firn_engine::Error),
     /// The operation was cancelled.
+    #[display("the operation was cancelled")]
     Cancelled,
     /// An object is in an archive storage class, and cannot be read until the provider has restored it.
     Archived(String),
@@ -43,20 +42,6 @@ pub(crate) fn is_permitted<T>(outcome: Result<T>) -> Result<bool> {
         Ok(_) => Ok(true),
         Err(error) if error.is_refusal() => Ok(false),
         Err(error) => Err(error),
-    }
-}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Usage(detail)
-            | Self::Storage(detail)
-            | Self::Damaged(detail)
-            | Self::Archived(detail)
-            | Self::Locked(detail) => f.write_str(detail),
-            Self::Engine(error) => write!(f, "{error}"),
-            Self::Cancelled => f.write_str("the operation was cancelled"),
-        }
     }
 }
 

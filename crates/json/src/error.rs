@@ -1,7 +1,5 @@
 //! Why a document, a path or an update is refused.
 
-use std::fmt;
-
 /// The most arrays and objects that may be nested in a document, as in Redis.
 pub const MAX_DEPTH: usize = 128;
 
@@ -9,9 +7,10 @@ pub const MAX_DEPTH: usize = 128;
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// Why an operation failed. It has changed nothing.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Error {
     /// The input is not a valid document.
+    #[display("invalid JSON: {problem} at line {line} column {column}")]
     Syntax {
         /// What is wrong, such as `expected a value`.
         problem: &'static str,
@@ -21,6 +20,7 @@ pub enum Error {
         column: usize,
     },
     /// The path is not valid.
+    #[display("invalid JSON path: {problem} at position {position}")]
     Path {
         /// What is wrong.
         problem: &'static str,
@@ -28,8 +28,12 @@ pub enum Error {
         position: usize,
     },
     /// The updated document would have more than [`MAX_DEPTH`] levels.
+    #[display(
+        "the document would have more than {MAX_DEPTH} levels: store the value higher up, or under its own key"
+    )]
     TooDeep,
     /// `index` is out of range for an array of `len` elements.
+    #[display("index out of bounds: {index} is outside an array of length {len}")]
     OutOfBounds {
         /// The index that was given.
         index: i64,
@@ -37,12 +41,20 @@ pub enum Error {
         len: usize,
     },
     /// The result of arithmetic on integers does not fit in 64 bits.
+    #[display(
+        "numeric overflow: the result does not fit in 64 bits; write the operand as 1.0 to get a rounded result"
+    )]
     IntegerOverflow,
     /// The result of arithmetic is infinite.
+    #[display("numeric overflow: the result is not a finite number")]
     FloatOverflow,
     /// A regular expression needs more than this many bytes of memory.
+    #[display(
+        "a regular expression of the path needs more than {_0} bytes: use smaller repetition counts"
+    )]
     PatternTooLarge(usize),
     /// The [`Meter`](crate::Meter) has stopped the operation. The meter itself holds the reason.
+    #[display("the operation was stopped")]
     Stopped,
 }
 
@@ -61,35 +73,6 @@ impl Error {
             problem,
             line: lines.clone().count(),
             column: lines.clone().next_back().map_or(0, count_characters) + 1,
-        }
-    }
-}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Syntax {
-                problem,
-                line,
-                column,
-            } => write!(f, "invalid JSON: {problem} at line {line} column {column}"),
-            Self::Path { problem, position } => {
-                write!(f, "invalid JSON path: {problem} at position {position}")
-            }
-            Self::TooDeep => write!(
-                f,
-                "the document would have more than {MAX_DEPTH} levels: store the value higher up, or under its own key"
-            ),
-            Self::OutOfBounds { index, len } => write!(f, "index out of bounds: {index} is outside an array of length {len}"),
-            Self::IntegerOverflow => f.write_str(
-                "numeric overflow: the result does not fit in 64 bits; write the operand as 1.0 to get a rounded result",
-            ),
-            Self::FloatOverflow => f.write_str("numeric overflow: the result is not a finite number"),
-            Self::PatternTooLarge(limit) => write!(
-                f,
-                "a regular expression of the path needs more than {limit} bytes: use smaller repetition counts"
-            ),
-            Self::Stopped => f.write_str("the operation was stopped"),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Numbers: their syntax, order and arithmetic.
 
 use std::cmp::Ordering;
-use std::fmt;
 use std::ops::RangeInclusive;
 
 use crate::error::{Error, Result};
@@ -12,11 +11,15 @@ const INTEGERS: RangeInclusive<i128> = i64::MIN as i128..=u64::MAX as i128;
 const MAX_FINITE_CHARACTERS: usize = f64::MAX_10_EXP as usize;
 
 /// The value of a number.
-#[derive(Clone, Copy, Debug, PartialEq)]
+///
+/// It is displayed as JSON. A double gets the fewest digits that round-trip, and always a fraction or an exponent.
+#[derive(Clone, Copy, Debug, PartialEq, derive_more::Display)]
 pub enum Number {
     /// A number written without a fraction or an exponent, which fits an `i128`.
+    #[display("{_0}")]
     Integer(i128),
     /// Any other number.
+    #[display("{_0:?}")]
     Float(f64),
 }
 
@@ -124,16 +127,6 @@ impl Number {
             Ok(Self::Float(result))
         } else {
             Err(Error::FloatOverflow)
-        }
-    }
-}
-
-/// Writes the number as JSON. A double gets the fewest digits that round-trip, and always a fraction or an exponent.
-impl fmt::Display for Number {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Integer(integer) => write!(f, "{integer}"),
-            Self::Float(float) => write!(f, "{float:?}"),
         }
     }
 }

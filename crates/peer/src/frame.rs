@@ -13,8 +13,6 @@
 //! [`decode`] is incremental: it returns a frame, asks for more bytes, or fails. After an error the rest of the input
 //! cannot be trusted and the connection must be closed.
 
-use std::fmt;
-
 use bytes::{Buf, Bytes, BytesMut};
 use firn_io::checksum::{crc32c, crc32c_append};
 use firn_replica::command::MAX_WRITE_BYTES;
@@ -91,9 +89,10 @@ pub struct Frame {
 }
 
 /// A frame decoding error.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum FrameError {
     /// `len` exceeds the limit.
+    #[display("a frame of {bytes} bytes exceeds the limit of {limit}")]
     TooLong {
         /// The value of `len`.
         bytes: u64,
@@ -101,37 +100,23 @@ pub enum FrameError {
         limit: u64,
     },
     /// `len` is too small to cover the header.
+    #[display("a frame of {_0} bytes is too short for a header")]
     TooShort(u32),
     /// The checksum does not match.
+    #[display("frame checksum mismatch")]
     Checksum,
     /// A kind that this build does not know.
+    #[display("unknown frame kind {_0}")]
     Kind(u8),
     /// A flag that this build does not know.
+    #[display("unknown frame flags {_0:#04x}")]
     Flags(u8),
     /// A group that this build does not know.
+    #[display("frame for unknown group {_0}")]
     Group(u32),
     /// The bytes look like a TLS handshake.
+    #[display("the peer uses TLS, but this node does not")]
     Tls,
-}
-
-impl fmt::Display for FrameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooLong { bytes, limit } => {
-                write!(f, "a frame of {bytes} bytes exceeds the limit of {limit}")
-            }
-            Self::TooShort(bytes) => {
-                write!(f, "a frame of {bytes} bytes is too short for a header")
-            }
-            Self::Checksum => f.write_str("frame checksum mismatch"),
-            Self::Kind(kind) => write!(f, "unknown frame kind {kind}"),
-            Self::Flags(flags) => {
-                write!(f, "unknown frame flags {flags:#04x}")
-            }
-            Self::Group(group) => write!(f, "frame for unknown group {group}"),
-            Self::Tls => f.write_str("the peer uses TLS, but this node does not"),
-        }
-    }
 }
 
 impl std::error::Error for FrameError {}

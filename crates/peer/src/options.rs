@@ -1,6 +1,5 @@
 //! Node identity, timeouts and connection limits.
 
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -132,12 +131,14 @@ impl PeerOptions {
 }
 
 /// An error from setting up the peer transport.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
 #[non_exhaustive]
 pub enum PeerError {
     /// The options are inconsistent.
+    #[display("{_0}")]
     Options(String),
     /// Cannot listen on the address.
+    #[display("cannot listen on {address}: {cause}")]
     Bind {
         /// The listen address.
         address: String,
@@ -145,17 +146,8 @@ pub enum PeerError {
         cause: io::Error,
     },
     /// An I/O error in the node's directory.
+    #[display("{_0}")]
     Io(firn_io::Error),
-}
-
-impl fmt::Display for PeerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Options(detail) => f.write_str(detail),
-            Self::Bind { address, cause } => write!(f, "cannot listen on {address}: {cause}"),
-            Self::Io(error) => write!(f, "{error}"),
-        }
-    }
 }
 
 impl std::error::Error for PeerError {}

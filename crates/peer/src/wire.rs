@@ -5,7 +5,6 @@
 //! flushes.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::future::Future;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -39,28 +38,21 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// A fatal connection error.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
 pub(crate) enum WireError {
     /// The peer closed the connection at a frame boundary.
+    #[display("the other side closed the connection")]
     Closed,
+    #[display("{_0}")]
     Io(io::Error),
+    #[display("{_0}")]
     Frame(FrameError),
     /// A protocol violation, such as an unexpected frame, or another reason to close the connection.
+    #[display("{_0}")]
     Protocol(String),
     /// Nothing was received for this duration.
+    #[display("no data received for {} ms", _0.as_millis())]
     ReadTimeout(std::time::Duration),
-}
-
-impl fmt::Display for WireError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Closed => f.write_str("the other side closed the connection"),
-            Self::Io(error) => write!(f, "{error}"),
-            Self::Frame(error) => write!(f, "{error}"),
-            Self::Protocol(detail) => write!(f, "{detail}"),
-            Self::ReadTimeout(time) => write!(f, "no data received for {} ms", time.as_millis()),
-        }
-    }
 }
 
 impl From<io::Error> for WireError {

@@ -7,23 +7,16 @@
 //! trailing bytes are an error. Every stored or sent structure starts with a version, and unknown versions are
 //! rejected.
 
-use std::fmt;
-
 use firn_io::codec::{Reader, put_u8};
 
 /// An error from decoding malformed bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("malformed {what}: {detail}")]
 pub struct DecodeError {
     /// The kind of structure that was being decoded.
     pub what: &'static str,
     /// What is wrong with the input.
     pub detail: &'static str,
-}
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "malformed {}: {}", self.what, self.detail)
-    }
 }
 
 impl std::error::Error for DecodeError {}

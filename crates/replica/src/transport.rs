@@ -44,24 +44,17 @@ pub enum Class {
 }
 
 /// A call that produced no response.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum TransportError {
     /// The node is currently unreachable. The request was not delivered.
+    #[display("unreachable: {_0}")]
     Unreachable(String),
     /// The call timed out. The request may have been delivered.
+    #[display("timed out")]
     Timeout,
     /// The connection was lost before the response arrived. The request may have been delivered.
+    #[display("no response: {_0}")]
     Lost(String),
-}
-
-impl fmt::Display for TransportError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable(detail) => write!(f, "unreachable: {detail}"),
-            Self::Timeout => f.write_str("timed out"),
-            Self::Lost(detail) => write!(f, "no response: {detail}"),
-        }
-    }
 }
 
 impl std::error::Error for TransportError {}

@@ -17,7 +17,6 @@
 //! Nodes in no set are learners. A node that has not joined a cluster yet has an empty membership without sets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use bytes::Bytes;
 use firn_io::codec::{Reader, put_bytes, put_u8, put_u32, put_u64, put_varint_u64};
@@ -42,7 +41,10 @@ pub const ENTRY_HEADER_BYTES: usize = 22;
 const LOG_RECORD_BYTES: usize = ENTRY_HEADER_BYTES + 32;
 
 /// Identifies a log entry by term and index.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display,
+)]
+#[display("{term}.{index}")]
 pub struct LogId {
     /// The term of the leader that created the entry. A term has at most one leader.
     pub term: u64,
@@ -51,12 +53,6 @@ pub struct LogId {
 }
 
 firn_common::wire_struct!(LogId { term, index });
-
-impl fmt::Display for LogId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.term, self.index)
-    }
-}
 
 impl LogId {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
@@ -72,7 +68,8 @@ impl LogId {
 }
 
 /// A node's vote: it voted for `node` in `term`, or knows that a quorum did.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("term {term}, {} {node}", if *committed { "leader" } else { "candidate" })]
 pub struct Vote {
     /// The term.
     pub term: u64,
@@ -80,17 +77,6 @@ pub struct Vote {
     pub node: NodeId,
     /// Whether a quorum granted the vote, which makes `node` the leader.
     pub committed: bool,
-}
-
-impl fmt::Display for Vote {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let role = if self.committed {
-            "leader"
-        } else {
-            "candidate"
-        };
-        write!(f, "term {}, {role} {}", self.term, self.node)
-    }
 }
 
 impl Vote {

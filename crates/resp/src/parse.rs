@@ -28,63 +28,49 @@ const TLS: [u8; 2] = [22, 3];
 pub use firn_service::redis::args::{Args, Span, integer};
 
 /// A fatal error in the input. Where Redis has the same error, the message is that of Redis.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum ProtocolError {
     /// An inline request is too long.
+    #[display("Protocol error: too big inline request")]
     BigInline,
     /// The line with the argument count is too long.
+    #[display("Protocol error: too big mbulk count string")]
     BigCount,
     /// The line with an argument's length is too long.
+    #[display("Protocol error: too big bulk count string")]
     BigLength,
     /// The argument count is invalid or too large.
+    #[display("Protocol error: invalid multibulk length")]
     BadCount,
     /// An argument's length is invalid or too large.
+    #[display("Protocol error: invalid bulk length")]
     BadLength,
     /// Too many arguments from a client that has not authenticated.
+    #[display("Protocol error: unauthenticated multibulk length")]
     UnauthenticatedCount,
     /// Too long an argument from a client that has not authenticated.
+    #[display("Protocol error: unauthenticated bulk length")]
     UnauthenticatedLength,
     /// An argument does not start with `$`.
+    #[display("Protocol error: expected '$', got '{}'", printable(*_0))]
     NoDollar(u8),
     /// An inline request has unbalanced quotes.
+    #[display("Protocol error: unbalanced quotes in request")]
     Quotes,
     /// A request exceeds this limit, in bytes.
+    #[display("Protocol error: request exceeds the limit of {_0} bytes")]
     BigRequest(usize),
     /// The client started a TLS handshake, whose lack of a line end would otherwise stall the parser.
+    #[display("Protocol error: this port does not speak TLS")]
     Tls,
 }
 
-impl std::fmt::Display for ProtocolError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::BigInline => f.write_str("Protocol error: too big inline request"),
-            Self::BigCount => f.write_str("Protocol error: too big mbulk count string"),
-            Self::BigLength => f.write_str("Protocol error: too big bulk count string"),
-            Self::BadCount => f.write_str("Protocol error: invalid multibulk length"),
-            Self::BadLength => f.write_str("Protocol error: invalid bulk length"),
-            Self::UnauthenticatedCount => {
-                f.write_str("Protocol error: unauthenticated multibulk length")
-            }
-            Self::UnauthenticatedLength => {
-                f.write_str("Protocol error: unauthenticated bulk length")
-            }
-            Self::NoDollar(byte) => {
-                let shown = match byte {
-                    b'\r' | b'\n' => ' ',
-                    0x20..=0x7e => char::from(*byte),
-                    _ => '?',
-                };
-                write!(f, "Protocol error: expected '$', got '{shown}'")
-            }
-            Self::Quotes => f.write_str("Protocol error: unbalanced quotes in request"),
-            Self::BigRequest(max) => {
-                write!(
-                    f,
-                    "Protocol error: request exceeds the limit of {max} bytes"
-                )
-            }
-            Self::Tls => f.write_str("Protocol error: this port does not speak TLS"),
-        }
+/// The character that stands for `byte` in an error reply, which is one line of ASCII.
+fn printable(byte: u8) -> char {
+    match byte {
+        b'\r' | b'\n' => ' ',
+        0x20..=0x7e => char::from(byte),
+        _ => '?',
     }
 }
 

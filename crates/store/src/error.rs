@@ -13,7 +13,8 @@ pub const RETRY_LATER_MS: u64 = 1_000;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// A rejected or failed request. Each front end maps [`Error::code`] to a status of its protocol.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{code}: {detail}")]
 pub struct Error {
     /// The error code.
     pub code: Code,
@@ -272,12 +273,6 @@ impl Wire for Error {
             oldest_version: Wire::get(r)?,
             retry_after_ms: Wire::get(r)?,
         })
-    }
-}
-
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.code, self.detail)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Reads RDB files and `DUMP` payloads as entries. A large collection becomes several entries, one for each part.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::io::{BufRead, Read as _};
 use std::str::FromStr;
 
@@ -38,11 +37,13 @@ const DICTIONARY_TYPE: &str = "scdtype00";
 const MISSING_PART: &str = "a part of the collection is missing from the input";
 
 /// The Redis databases to read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Databases {
     /// Every database, each with its own namespace.
+    #[display("all")]
     All,
     /// One database, with the namespace that the user names.
+    #[display("{_0}")]
     One(u64),
 }
 
@@ -60,15 +61,6 @@ impl FromStr for Databases {
         match text {
             "all" => Ok(Self::All),
             _ => (text.parse().map(Self::One)).map_err(|_| "expected a number or `all`"),
-        }
-    }
-}
-
-impl fmt::Display for Databases {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::All => f.write_str("all"),
-            Self::One(db) => db.fmt(f),
         }
     }
 }

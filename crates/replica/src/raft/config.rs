@@ -17,7 +17,6 @@
 //!   index.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,14 +30,9 @@ use crate::raft::rt::Runtime;
 use crate::types::{Entry, LogId, Member, Membership, NodeId, Payload, Vote};
 
 /// The application data of an entry: an encoded command.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{} bytes", _0.len())]
 pub(crate) struct Data(pub(crate) Bytes);
-
-impl fmt::Display for Data {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
-    }
-}
 
 /// Callback for the result of a proposal. Dropped without being called if the result will never be known.
 pub(crate) struct Reply<T>(pub(crate) Box<dyn FnOnce(T) + Send>);

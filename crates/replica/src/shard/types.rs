@@ -1,7 +1,6 @@
 //! The small types of sharding. **Stored: never reorder their fields.**
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use firn_common::{Span, wire_struct};
 use firn_engine::SeqNo;
@@ -30,7 +29,8 @@ pub struct Identity {
 wire_struct!(Identity { store, shard });
 
 /// The random ID of one attempt at a write over several shards.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{high:016x}{low:016x}")]
 pub struct TxnId {
     /// The upper half.
     pub high: u64,
@@ -38,12 +38,6 @@ pub struct TxnId {
     pub low: u64,
 }
 wire_struct!(TxnId { high, low });
-
-impl fmt::Display for TxnId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}{:016x}", self.high, self.low)
-    }
-}
 
 /// The decision about a transaction, which its home shard stores.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,20 +1,13 @@
 //! The error for an invalid setting.
 
-use std::fmt;
-
 /// An invalid setting and its source.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{origin}: {detail}")]
 pub struct ConfigError {
     /// The file, variable or flag that contains the error.
     pub origin: String,
     /// Description of the error.
     pub detail: String,
-}
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.origin, self.detail)
-    }
 }
 
 impl std::error::Error for ConfigError {}

@@ -11,7 +11,6 @@
 //!
 //! Between shards, [`SnapshotCall`] is an ordinary call. In a cluster, it and its result each follow [`SNAPSHOT_CALL`].
 
-use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -45,17 +44,12 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 const HEXADECIMAL: u32 = 16;
 
 /// Names a snapshot and its holder. Without shards or a cluster, those fields are 0.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{shard}-{node}-{number:016x}")]
 pub(super) struct SnapshotId {
     shard: ShardId,
     node: NodeId,
     number: u64,
-}
-
-impl fmt::Display for SnapshotId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{:016x}", self.shard, self.node, self.number)
-    }
 }
 
 impl SnapshotId {

@@ -10,7 +10,6 @@
 //! that generation reaches half of the shard's capacity, it replaces the old one.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU32;
@@ -33,21 +32,12 @@ const SHARDS: usize = 16;
 const IPV6_HOST_BITS: u32 = 64;
 
 /// The key under which requests are counted.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum Client {
     /// A host.
     Address(IpAddr),
     /// A user, from any address.
     Identity(Arc<str>),
-}
-
-impl fmt::Display for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(address) => write!(f, "{address}"),
-            Self::Identity(name) => f.write_str(name),
-        }
-    }
 }
 
 impl Client {

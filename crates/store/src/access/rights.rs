@@ -8,7 +8,8 @@ use firn_engine::key::prefix_end;
 use crate::error::{Error, Result};
 
 /// A kind of operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{}", self.name())]
 pub enum Right {
     /// Reading keys: get, ranges, watches.
     Read,
@@ -29,12 +30,6 @@ impl Right {
             Self::Write => "write",
             Self::Admin => "admin",
         }
-    }
-}
-
-impl fmt::Display for Right {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 

@@ -1,7 +1,6 @@
 //! The HTTP client below `object_store`: connection pooling, TLS with `rustls`, and timeouts.
 
 use std::error::Error as StdError;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -26,17 +25,12 @@ use rustls::ClientConfig;
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A transport error with its chain of causes.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("{text}")]
 pub(super) struct TransportError {
     text: String,
     /// The server's certificate is not trusted, or the server does not use TLS.
     pub(super) is_tls_error: bool,
-}
-
-impl fmt::Display for TransportError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
 }
 
 impl StdError for TransportError {}

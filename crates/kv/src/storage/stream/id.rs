@@ -1,7 +1,5 @@
 //! Stream IDs: parsing, ordering and encoding.
 
-use std::fmt;
-
 use crate::data_error::DataError;
 use crate::error::CommandError;
 use crate::storage::short_bytes::{ShortBytes, concat};
@@ -10,18 +8,13 @@ use crate::storage::{from_ordered, ordered};
 const INVALID: CommandError = CommandError::Data(DataError::InvalidStreamId);
 
 /// A stream ID: milliseconds and sequence number.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{ms}-{seq}")]
 pub struct Id {
     /// The first part, usually Unix milliseconds.
     pub ms: u64,
     /// The number within that millisecond.
     pub seq: u64,
-}
-
-impl fmt::Display for Id {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.ms, self.seq)
-    }
 }
 
 impl Id {
