@@ -1,7 +1,7 @@
 //! Backup errors.
 
 /// A backup error, with a message for the operator.
-#[derive(Debug, derive_more::Display)]
+#[derive(Debug, derive_more::Display, derive_more::From)]
 #[non_exhaustive]
 pub enum Error {
     /// The request or configuration is invalid, or the requested backup does not exist.
@@ -11,6 +11,7 @@ pub enum Error {
     /// An object is damaged, missing, or from a newer build.
     Damaged(String),
     /// The database or the local disk failed.
+    #[from]
     Engine(firn_engine::Error),
     /// The operation was cancelled.
     #[display("the operation was cancelled")]
@@ -51,12 +52,6 @@ impl std::error::Error for Error {
             Self::Engine(error) => Some(error),
             _ => None,
         }
-    }
-}
-
-impl From<firn_engine::Error> for Error {
-    fn from(error: firn_engine::Error) -> Self {
-        Self::Engine(error)
     }
 }
 

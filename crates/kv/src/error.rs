@@ -14,17 +14,20 @@ use crate::data_error::DataError;
 pub type CommandResult = Result<(), CommandError>;
 
 /// Why a command did not write a reply.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub enum CommandError {
     /// An error reply that a front end has worded itself. This crate only passes it on.
     Error(Cow<'static, str>),
     /// The stored data does not allow the operation.
+    #[from]
     Data(DataError),
     /// An error from the service.
+    #[from]
     Failed(Box<Error>),
     /// The command must be rerun by the executor.
     NeedsTransaction,
     /// The command must be rerun after a wait.
+    #[from]
     Wait(Wait),
     /// This shard cannot run the command now. It has changed nothing, and must be routed again.
     Fenced(Box<Fenced>),
@@ -164,18 +167,6 @@ impl CommandError {
     }
 }
 
-impl From<Wait> for CommandError {
-    fn from(wait: Wait) -> Self {
-        Self::Wait(wait)
-    }
-}
-
-impl From<Box<Error>> for CommandError {
-    fn from(error: Box<Error>) -> Self {
-        Self::Failed(error)
-    }
-}
-
 impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         Self::Failed(Box::new(error))
@@ -185,12 +176,6 @@ impl From<Error> for CommandError {
 impl From<firn_engine::Error> for CommandError {
     fn from(error: firn_engine::Error) -> Self {
         Error::from(error).into()
-    }
-}
-
-impl From<DataError> for CommandError {
-    fn from(error: DataError) -> Self {
-        Self::Data(error)
     }
 }
 

@@ -131,7 +131,7 @@ impl PeerOptions {
 }
 
 /// An error from setting up the peer transport.
-#[derive(Debug, derive_more::Display)]
+#[derive(Debug, derive_more::Display, derive_more::From)]
 #[non_exhaustive]
 pub enum PeerError {
     /// The options are inconsistent.
@@ -147,13 +147,8 @@ pub enum PeerError {
     },
     /// An I/O error in the node's directory.
     #[display("{_0}")]
+    #[from]
     Io(firn_io::Error),
 }
 
 impl std::error::Error for PeerError {}
-
-impl From<firn_io::Error> for PeerError {
-    fn from(error: firn_io::Error) -> Self {
-        Self::Io(error)
-    }
-}

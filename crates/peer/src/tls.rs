@@ -87,22 +87,12 @@ pub struct ListenerTlsFiles {
     pub server_ca: Option<Vec<PathBuf>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 enum Files {
+    #[from]
     Node(TlsFiles),
+    #[from]
     Listeners(ListenerTlsFiles),
-}
-
-impl From<TlsFiles> for Files {
-    fn from(files: TlsFiles) -> Self {
-        Self::Node(files)
-    }
-}
-
-impl From<ListenerTlsFiles> for Files {
-    fn from(files: ListenerTlsFiles) -> Self {
-        Self::Listeners(files)
-    }
 }
 
 impl Files {

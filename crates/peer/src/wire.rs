@@ -38,14 +38,16 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// A fatal connection error.
-#[derive(Debug, derive_more::Display)]
+#[derive(Debug, derive_more::Display, derive_more::From)]
 pub(crate) enum WireError {
     /// The peer closed the connection at a frame boundary.
     #[display("the other side closed the connection")]
     Closed,
     #[display("{_0}")]
+    #[from]
     Io(io::Error),
     #[display("{_0}")]
+    #[from]
     Frame(FrameError),
     /// A protocol violation, such as an unexpected frame, or another reason to close the connection.
     #[display("{_0}")]
@@ -53,18 +55,6 @@ pub(crate) enum WireError {
     /// Nothing was received for this duration.
     #[display("no data received for {} ms", _0.as_millis())]
     ReadTimeout(std::time::Duration),
-}
-
-impl From<io::Error> for WireError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-impl From<FrameError> for WireError {
-    fn from(error: FrameError) -> Self {
-        Self::Frame(error)
-    }
 }
 
 /// A buffered, framed connection.

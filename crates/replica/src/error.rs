@@ -9,7 +9,7 @@ use crate::types::NodeId;
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// A failed operation. Each variant calls for a different reaction from the caller.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 #[non_exhaustive]
 pub enum Error {
     /// The request is invalid, or would cost the cluster its quorum. Do not retry.
@@ -36,8 +36,10 @@ pub enum Error {
     Protocol(String),
     /// An I/O error or a corrupt file. If it occurs while opening, nothing was changed. If it occurs later, the node
     /// has failed.
+    #[from]
     Io(firn_io::Error),
     /// The engine failed.
+    #[from]
     Engine(firn_engine::Error),
     /// The node has failed, for the given reason, and no longer takes part in the cluster.
     Failed(String),
@@ -89,18 +91,6 @@ impl std::error::Error for Error {
             Self::Engine(error) => Some(error),
             _ => None,
         }
-    }
-}
-
-impl From<firn_io::Error> for Error {
-    fn from(error: firn_io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-impl From<firn_engine::Error> for Error {
-    fn from(error: firn_engine::Error) -> Self {
-        Self::Engine(error)
     }
 }
 

@@ -13,13 +13,14 @@ use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::error::{CommandError, Wait};
 
 /// What the connection must wait for before it runs the current command again.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub enum Suspension {
     /// The outcome of the connection's request, or of the command's own call.
     Request,
     /// This node becoming up to date enough to serve reads.
     ReadBarrier,
     /// The blocking pool, the disk, or the sync of the connection's writes.
+    #[from]
     Service(Wait),
     /// One of the rare waits.
     Session(Box<SessionWait>),
@@ -67,12 +68,6 @@ pub(crate) enum WaitResult {
     StreamPositions(Result<ArgBuffer, Error>),
 }
 
-impl From<Wait> for Suspension {
-    fn from(wait: Wait) -> Self {
-        Self::Service(wait)
-    }
-}
-
 impl From<SessionWait> for Suspension {
     #[cold]
     fn from(wait: SessionWait) -> Self {
@@ -84,9 +79,10 @@ impl From<SessionWait> for Suspension {
 pub type SessionResult = Result<(), Stop>;
 
 /// Why a command did not write a reply.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub enum Stop {
     /// An error, or a wait that the service defines.
+    #[from]
     Command(CommandError),
     /// A wait that this front end defines.
     Wait(Suspension),
@@ -101,12 +97,6 @@ impl Stop {
 
 // Every command returns this type, so the rare waits are boxed and must not enlarge it.
 const _: () = assert!(size_of::<SessionResult>() == size_of::<CommandError>());
-
-impl From<CommandError> for Stop {
-    fn from(error: CommandError) -> Self {
-        Self::Command(error)
-    }
-}
 
 impl From<Error> for Stop {
     fn from(error: Error) -> Self {

@@ -135,19 +135,15 @@ impl OversizedRepairs {
 }
 
 /// Why a repair failed.
+#[derive(derive_more::From)]
 enum RepairError {
     /// No peer could supply the data.
     NoPeer,
     TooLarge,
     /// The engine did not complete the repair in time. Holds its last answer.
     TimedOut(RepairOutcome),
+    #[from]
     Failed(Error),
-}
-
-impl From<Error> for RepairError {
-    fn from(error: Error) -> Self {
-        Self::Failed(error)
-    }
 }
 
 impl RepairError {

@@ -8,7 +8,7 @@ use crate::config::ConfigError;
 use crate::denied;
 
 /// Why a server failed to start, run or shut down cleanly.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 #[non_exhaustive]
 pub enum ServeError {
     /// The configuration is invalid.
@@ -23,6 +23,7 @@ pub enum ServeError {
         cause: io::Error,
     },
     /// The storage engine failed.
+    #[from]
     Engine(firn_engine::Error),
     /// The cluster node failed to start or close.
     Replica(firn_replica::Error),
@@ -31,6 +32,7 @@ pub enum ServeError {
     /// The data directory was moved or replaced while the server was running, as described.
     DirectoryReplaced(String),
     /// An I/O error in the runtime or on standard output.
+    #[from]
     Io(io::Error),
 }
 
@@ -83,12 +85,6 @@ impl fmt::Display for ServeError {
 
 impl std::error::Error for ServeError {}
 
-impl From<firn_engine::Error> for ServeError {
-    fn from(error: firn_engine::Error) -> Self {
-        Self::Engine(error)
-    }
-}
-
 impl From<firn_replica::Error> for ServeError {
     fn from(error: firn_replica::Error) -> Self {
         match error {
@@ -96,12 +92,6 @@ impl From<firn_replica::Error> for ServeError {
             firn_replica::Error::Io(error) => Self::Engine(error.into()),
             error => Self::Replica(error),
         }
-    }
-}
-
-impl From<io::Error> for ServeError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
     }
 }
 

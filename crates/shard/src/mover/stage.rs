@@ -97,20 +97,15 @@ const RECEIPT_TAG: u8 = 0xfe;
 const FEED_WAIT: Duration = Duration::from_millis(500);
 
 /// Why a staged copy cannot continue.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(super) enum Setback {
     /// The key was replaced, or the replay could not keep up with its writes. A new copy may succeed.
     Overtaken(String),
     /// The part that must be copied while writes are blocked, the TTL index, exceeds `shards.largest_move`.
     TooLarge(String),
     /// Anything that is not about this collection.
+    #[from]
     Failed(Error),
-}
-
-impl From<Error> for Setback {
-    fn from(error: Error) -> Self {
-        Self::Failed(error)
-    }
 }
 
 /// The writes of one round.

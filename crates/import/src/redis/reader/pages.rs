@@ -32,16 +32,12 @@ const MORE: &[u8] = b"+";
 const NO_EXPIRY: i64 = -1;
 
 /// Why a page was not read.
+#[derive(derive_more::From)]
 pub(super) enum Stop {
     /// The server's error.
     Refused(String),
+    #[from]
     Failed(Failure),
-}
-
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
-    }
 }
 
 pub(super) type Paged<T> = std::result::Result<T, Stop>;

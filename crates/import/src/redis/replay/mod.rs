@@ -153,22 +153,13 @@ pub(super) struct Replayer<'a, D> {
 }
 
 /// Why a command was not translated.
+#[derive(derive_more::From)]
 enum Stop {
+    #[from]
     Problem(Problem),
+    #[from]
     Failed(Failure),
     Resync(&'static str),
-}
-
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
-    }
-}
-
-impl From<Problem> for Stop {
-    fn from(problem: Problem) -> Self {
-        Self::Problem(problem)
-    }
 }
 
 fn database(word: Option<&Vec<u8>>) -> std::result::Result<u64, Problem> {

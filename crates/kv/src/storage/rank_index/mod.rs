@@ -143,16 +143,12 @@ impl Limits {
 }
 
 /// Why an operation on the tree stopped.
+#[derive(derive_more::From)]
 enum Fault<E> {
     /// A node is missing or contradicts the rest of the index.
     Inconsistent,
+    #[from]
     Storage(E),
-}
-
-impl<E> From<E> for Fault<E> {
-    fn from(error: E) -> Self {
-        Self::Storage(error)
-    }
 }
 
 /// Reads a node, which must have `level` if that is known.
