@@ -23,7 +23,6 @@ mod sharded;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -103,8 +102,10 @@ impl ReplyMode {
 }
 
 /// The state of a connection.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref, derive_more::DerefMut)]
 pub struct Session {
+    #[deref]
+    #[deref_mut]
     context: Context,
     /// The state shared by all connections.
     pub shared: Arc<Shared>,
@@ -276,22 +277,6 @@ pub struct CommandStats {
     excluded: Duration,
     /// The counters of `INFO` for this connection's thread.
     pub counters: Arc<ThreadCounters>,
-}
-
-impl Deref for Session {
-    type Target = Context;
-
-    #[inline]
-    fn deref(&self) -> &Context {
-        &self.context
-    }
-}
-
-impl DerefMut for Session {
-    #[inline]
-    fn deref_mut(&mut self) -> &mut Context {
-        &mut self.context
-    }
 }
 
 impl Session {

@@ -23,7 +23,6 @@ mod scripts;
 pub(crate) mod supervisor;
 pub mod wait;
 
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 pub use connection::{Connection, PlainWrites, Unsynced, Watched, WatchedStream};
@@ -46,7 +45,7 @@ use crate::state::Redis;
 use crate::syntax::args::Args;
 
 /// What a command works on: its caller, its database, its reply and its transaction.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref, derive_more::DerefMut)]
 pub struct Context {
     redis: Arc<Redis>,
     /// The table of data commands, for scripts.
@@ -58,6 +57,8 @@ pub struct Context {
     /// The connection's state, which persists between its commands.
     pub connection: Connection,
     /// The transaction of the running command.
+    #[deref]
+    #[deref_mut]
     pub txn: Transaction,
     pub(crate) scripts: ScriptRecord,
     /// A counter that grows with each reply. A streaming reply uses it to tell its own command from later ones.
@@ -75,22 +76,6 @@ pub struct Context {
     pub(crate) adds_data: bool,
     /// Whether the command runs on the keys of several shards, without a cross-shard transaction.
     pub is_spread: bool,
-}
-
-impl Deref for Context {
-    type Target = Transaction;
-
-    #[inline]
-    fn deref(&self) -> &Transaction {
-        &self.txn
-    }
-}
-
-impl DerefMut for Context {
-    #[inline]
-    fn deref_mut(&mut self) -> &mut Transaction {
-        &mut self.txn
-    }
 }
 
 impl Context {

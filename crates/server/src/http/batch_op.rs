@@ -1,7 +1,6 @@
 //! The JSON of an operation in a batch or a group. Only its syntax is checked here; the service has the rules.
 
 use std::borrow::Cow;
-use std::ops::Deref;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,17 +17,10 @@ use firn_service::{Core, IdempotencyKey};
 use serde::Deserialize;
 
 /// A JSON string. It borrows from the request body, unless it has escapes.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, derive_more::Deref)]
 #[serde(transparent)]
+#[deref(forward)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
-
-impl Deref for Text<'_> {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        &self.0
-    }
-}
 
 /// The JSON fields of one operation. The conversion to an `Op` takes out the fields that it uses, and fails if any is
 /// left.

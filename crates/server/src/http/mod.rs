@@ -42,7 +42,6 @@ mod users;
 mod watch;
 pub(crate) mod write_headers;
 
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -96,9 +95,10 @@ pub struct HttpFrontend {
 }
 
 /// The HTTP front end bound to one caller. Requests run with that caller's permissions.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub(crate) struct RequestHandler {
     pub(crate) service: Service,
+    #[deref(forward)]
     frontend: Arc<HttpFrontend>,
     /// The name in the client's certificate.
     certificate_name: Option<Arc<str>>,
@@ -114,14 +114,6 @@ struct CachedLogin {
     /// Generation of the user database when the credentials were checked.
     generation: u64,
     handler: Arc<RequestHandler>,
-}
-
-impl Deref for RequestHandler {
-    type Target = HttpFrontend;
-
-    fn deref(&self) -> &HttpFrontend {
-        &self.frontend
-    }
 }
 
 impl HttpFrontend {

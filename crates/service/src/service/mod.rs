@@ -5,7 +5,6 @@
 
 mod members;
 
-use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -53,8 +52,9 @@ pub struct Core {
 }
 
 /// The service bound to one caller and its permissions. Cheap to clone.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Deref)]
 pub struct Service {
+    #[deref]
     core: Core,
     pub(crate) caller: Caller,
 }
@@ -114,15 +114,6 @@ pub(crate) type AdminHandler =
 /// Runs before a checkpoint, and may block.
 pub(crate) type CheckpointHook =
     Arc<dyn Fn(&Core) -> crate::data_time::CheckpointOrigin + Send + Sync>;
-
-impl Deref for Service {
-    type Target = Core;
-
-    #[inline]
-    fn deref(&self) -> &Core {
-        &self.core
-    }
-}
 
 impl Core {
     /// The names of the background tasks that the service starts on demand.

@@ -1,6 +1,5 @@
 //! The context of a client's connection.
 
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use firn_engine::{Commit, SeqNo};
@@ -14,8 +13,10 @@ use crate::request::batch::Submitted;
 use crate::service::Service;
 
 /// A [`Context`] for commands, together with the service that takes its plain writes to the owners of their keys.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref, derive_more::DerefMut)]
 pub struct ConnectionContext {
+    #[deref]
+    #[deref_mut]
     context: Context,
     service: Service,
 }
@@ -82,21 +83,5 @@ impl ConnectionContext {
             index: None,
             ack: None,
         })
-    }
-}
-
-impl Deref for ConnectionContext {
-    type Target = Context;
-
-    #[inline]
-    fn deref(&self) -> &Context {
-        &self.context
-    }
-}
-
-impl DerefMut for ConnectionContext {
-    #[inline]
-    fn deref_mut(&mut self) -> &mut Context {
-        &mut self.context
     }
 }
