@@ -31,7 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_common::BoxFuture;
-use firn_common::wire::{Reader, Wire};
+use firn_common::wire_enum;
 use firn_engine::{
     Commit, DEFAULT_NAMESPACE, Db, Entry, EntryPart, ExpiryHold, Namespace, Scan, ScanOptions,
     SelectPart, SeqNo,
@@ -640,17 +640,4 @@ pub fn commit_of(outcome: Outcome) -> Result<Commit> {
     }
 }
 
-impl Wire for Consistency {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.push(match self {
-            Self::Linearizable => 0,
-            Self::Lease => 1,
-            Self::Stale => 2,
-        });
-    }
-
-    fn get(r: &mut Reader<'_>) -> Option<Self> {
-        let levels = [Self::Linearizable, Self::Lease, Self::Stale];
-        levels.get(usize::from(r.u8()?)).copied()
-    }
-}
+wire_enum!(Consistency { 0 => Linearizable {}, 1 => Lease {}, 2 => Stale {} });
