@@ -10,7 +10,7 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use crate::tls;
-use crate::verify::{Accepted, Verifier};
+use crate::verify::Accepted;
 
 /// What proves a server's identity. Certificates are in PEM.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,6 @@ impl Tls {
         let mut config = Arc::unwrap_or_clone(tls::config(RootCertStore::empty(), identity)?);
         config.alpn_protocols.clear();
         let provider = Arc::clone(config.crypto_provider());
-        let algorithms = provider.signature_verification_algorithms;
         let accepted = match trust {
             Trust::Pinned(pem) => Accepted::Pinned(tls::certificates("pinned certificate", pem)?),
             Trust::Authorities(pem) => {
@@ -61,11 +60,7 @@ impl Tls {
                 Accepted::Issued(usual, name.clone())
             }
         };
-        let verifier = Arc::new(Verifier {
-            accepted,
-            algorithms,
-        });
-        config.dangerous().set_certificate_verifier(verifier);
+        accepted.install(&mut config);
         Ok(Self {
             config: Arc::new(config),
             host: host.to_owned(),

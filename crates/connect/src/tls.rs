@@ -5,14 +5,15 @@ use std::io;
 use std::sync::Arc;
 
 use http::Uri;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+
+use crate::verify::Accepted;
 
 /// Parses the certificates in `pem`.
 ///
@@ -58,49 +59,26 @@ pub fn config(
 /// A message: the crypto provider is unusable.
 pub fn unverified_config() -> Result<Arc<ClientConfig>, String> {
     let mut config = Arc::unwrap_or_clone(config(RootCertStore::empty(), None)?);
-    let algorithms = config.crypto_provider().signature_verification_algorithms;
-    let verifier = Arc::new(AnyCertificate(algorithms));
-    config.dangerous().set_certificate_verifier(verifier);
+    Accepted::Any.install(&mut config);
     Ok(Arc::new(config))
 }
 
-/// Checks only that the server has the key of its certificate.
-#[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _certificate: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
+/// A configuration that trusts `roots`, and also a server that presents one of the `named` CA certificates as its own.
+/// `openssl req -x509` marks its self-signed certificates as CAs, and the usual check refuses a CA as a server
+/// certificate.
+///
+/// # Errors
+/// A message if `roots` is empty.
+pub fn self_signed_config(
+    roots: RootCertStore,
+    named: Vec<CertificateDer<'static>>,
+) -> Result<Arc<ClientConfig>, String> {
+    let mut config = Arc::unwrap_or_clone(config(roots.clone(), None)?);
+    let provider = Arc::clone(config.crypto_provider());
+    let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+    let usual = usual.map_err(|error| format!("the CA certificates are invalid: {error}"))?;
+    Accepted::IssuedOrNamed(usual, named).install(&mut config);
+    Ok(Arc::new(config))
 }
 
 /// Performs the TLS handshake with the host of `uri`.

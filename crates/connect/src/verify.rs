@@ -3,14 +3,17 @@
 
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{
     WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
     verify_tls13_signature_with_raw_key,
 };
 use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
-use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::server::ParsedCertificate;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
 
 /// The DER tag of a sequence, and the first byte of a length that takes two more bytes.
 const SEQUENCE: u8 = 0x30;
@@ -24,12 +27,27 @@ pub(crate) enum Accepted {
     Pinned(Vec<CertificateDer<'static>>),
     /// Those that a trusted CA has issued for the server's own name, or else for this one.
     Issued(Arc<WebPkiServerVerifier>, ServerName<'static>),
+    /// One that passes the usual check, or one of these CA certificates if it has the server's name.
+    IssuedOrNamed(Arc<WebPkiServerVerifier>, Vec<CertificateDer<'static>>),
+    /// Every certificate.
+    Any,
+}
+
+impl Accepted {
+    /// Makes `config` accept these certificates. The server must still prove that it has the certificate's key.
+    pub(crate) fn install(self, config: &mut ClientConfig) {
+        let verifier = Arc::new(Verifier {
+            accepted: self,
+            algorithms: config.crypto_provider().signature_verification_algorithms,
+        });
+        config.dangerous().set_certificate_verifier(verifier);
+    }
 }
 
 #[derive(Debug)]
-pub(crate) struct Verifier {
-    pub(crate) accepted: Accepted,
-    pub(crate) algorithms: WebPkiSupportedAlgorithms,
+struct Verifier {
+    accepted: Accepted,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 /// The public key of a certificate. Unlike the usual parser, that of CAs also reads X.509 version 1, which OpenSSL
@@ -70,6 +88,22 @@ impl ServerCertVerifier for Verifier {
                 };
                 verify(name).or_else(|error| verify(other_name).map_err(|_| error))
             }
+            Accepted::IssuedOrNamed(usual, named) => {
+                match usual.verify_server_cert(certificate, intermediates, name, ocsp_response, now)
+                {
+                    // Only the name is left to check: the usual check tests the validity period before it returns this
+                    // error.
+                    Err(Error::InvalidCertificate(CertificateError::Other(cause)))
+                        if format!("{cause:?}").contains("CaUsedAsEndEntity")
+                            && named.contains(certificate) =>
+                    {
+                        verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+                        Ok(ServerCertVerified::assertion())
+                    }
+                    verified => verified,
+                }
+            }
+            Accepted::Any => Ok(ServerCertVerified::assertion()),
         }
     }
 
@@ -88,7 +122,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        if let Accepted::Issued(..) = self.accepted {
+        if !matches!(self.accepted, Accepted::Pinned(_)) {
             return verify_tls13_signature(message, certificate, signature, &self.algorithms);
         }
         let key = public_key(certificate)?;

@@ -3,13 +3,7 @@
 use std::sync::Arc;
 
 use firn_connect::tls;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+use rustls::{ClientConfig, RootCertStore};
 
 use crate::error::{Error, Result};
 
@@ -30,76 +24,8 @@ pub(super) fn config(files: &[(String, Vec<u8>)], needed: bool) -> Result<Arc<Cl
                       SSL_CERT_FILE to a CA bundle";
         return Err(Error::Usage(detail.to_owned()));
     }
-    let mut config = tls::config(roots.clone(), None).map_err(Error::Usage)?;
-    if !named.is_empty() {
-        let provider = Arc::clone(config.crypto_provider());
-        let standard =
-            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let standard = standard
-            .map_err(|error| Error::Usage(format!("the CA certificates are invalid: {error}")))?;
-        let verifier = Arc::new(SelfSignedVerifier { standard, named });
-        Arc::make_mut(&mut config)
-            .dangerous()
-            .set_certificate_verifier(verifier);
+    if named.is_empty() {
+        return tls::config(roots, None).map_err(Error::Usage);
     }
-    Ok(config)
-}
-
-/// Also accepts a server that presents one of the certificates that the user named as a CA. `openssl req -x509` marks
-/// its self-signed certificates as CAs, and the standard verifier refuses a CA as a server certificate.
-#[derive(Debug)]
-struct SelfSignedVerifier {
-    standard: Arc<WebPkiServerVerifier>,
-    named: Vec<CertificateDer<'static>>,
-}
-
-impl ServerCertVerifier for SelfSignedVerifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        match self
-            .standard
-            .verify_server_cert(certificate, intermediates, name, ocsp_response, now)
-        {
-            // Only the name is left to check: the standard verifier checks the validity period before it returns this
-            // error.
-            Err(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
-                if format!("{cause:?}").contains("CaUsedAsEndEntity")
-                    && self.named.contains(certificate) =>
-            {
-                verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
-                Ok(ServerCertVerified::assertion())
-            }
-            verified => verified,
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.standard
-            .verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.standard
-            .verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.standard.supported_verify_schemes()
-    }
+    tls::self_signed_config(roots, named).map_err(Error::Usage)
 }
