@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use crate::commands::reply_limit::RepeatLimit;
 use crate::commands::stream::trim::Trim;
-use crate::commands::stream::{write_entries, write_range};
+use crate::commands::stream::write_range;
 use crate::context::Context;
 use crate::context::wait::WaitKind;
 use crate::error::{CommandError, CommandResult, SYNTAX, command_error};
@@ -296,7 +296,8 @@ impl<'a> ReadOptions<'a> {
     }
 }
 
-/// Writes the entries read from several streams, or null if there are none.
+/// Writes the entries read from several streams, or null if there are none. An entry without fields
+/// was deleted while it was pending, and gets null for them.
 pub(crate) fn write_streams(s: &mut Context, found: &[(&[u8], Vec<Entry>)], is_v3: bool) {
     if found.is_empty() {
         return s.out.null_array();
@@ -311,7 +312,16 @@ pub(crate) fn write_streams(s: &mut Context, found: &[(&[u8], Vec<Entry>)], is_v
             s.out.array(2);
         }
         s.out.bulk(key);
-        write_entries(s, entries);
+        s.out.array(entries.len());
+        for (id, fields) in entries {
+            s.out.array(2);
+            s.out.bulk(&id.text());
+            if fields.is_empty() {
+                s.out.null_array();
+            } else {
+                s.out.bulks(fields);
+            }
+        }
     }
 }
 

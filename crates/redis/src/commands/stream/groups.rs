@@ -302,37 +302,8 @@ pub(crate) fn xreadgroup(s: &mut Context, args: Args<'_>) -> CommandResult {
         }
     }
     let is_v3 = s.out.proto == Proto::V3;
-    write_group_streams(s, &found, is_v3);
+    write_streams(s, &found, is_v3);
     Ok(())
-}
-
-/// Writes a reply like that of `XREAD`, with null for the fields of deleted entries.
-fn write_group_streams(s: &mut Context, found: &[(&[u8], Vec<Entry>)], is_v3: bool) {
-    let has_deleted = |entries: &[Entry]| entries.iter().any(|(_, fields)| fields.is_empty());
-    if !found.iter().any(|(_, entries)| has_deleted(entries)) {
-        return write_streams(s, found, is_v3);
-    }
-    if is_v3 {
-        s.out.map(found.len());
-    } else {
-        s.out.array(found.len());
-    }
-    for (key, entries) in found {
-        if !is_v3 {
-            s.out.array(2);
-        }
-        s.out.bulk(key);
-        s.out.array(entries.len());
-        for (id, fields) in entries {
-            s.out.array(2);
-            s.out.bulk(&id.text());
-            if fields.is_empty() {
-                s.out.null_array()
-            } else {
-                s.out.bulks(fields)
-            }
-        }
-    }
 }
 
 pub(crate) fn xack(s: &mut Context, args: Args<'_>) -> CommandResult {
