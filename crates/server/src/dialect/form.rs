@@ -1,6 +1,11 @@
 //! Decodes paths and queries as the imitated stores did. They all ignore unknown parameters, but differ in how they
 //! treat invalid percent escapes.
 
+use std::borrow::Cow;
+
+use firn_api::text::percent_decode;
+use percent_encoding::percent_decode_str;
+
 /// How to treat a `%` that is not followed by two hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadEscape {
@@ -12,37 +17,20 @@ pub(crate) enum BadEscape {
 
 /// Decodes percent escapes, and `+` as a space if `plus` is set. Returns `None` on an invalid escape.
 pub(crate) fn decode(raw: &str, plus: bool) -> Option<Vec<u8>> {
-    scan(raw, plus, false)
+    percent_decode(&with_spaces(raw, plus)).ok()
 }
 
 /// Like [`decode`], but keeps invalid escapes literally.
 pub(crate) fn decode_lenient(raw: &str, plus: bool) -> Vec<u8> {
-    scan(raw, plus, true).unwrap_or_default()
+    percent_decode_str(&with_spaces(raw, plus)).collect()
 }
 
-fn scan(raw: &str, plus: bool, keep: bool) -> Option<Vec<u8>> {
-    let bytes = raw.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(&byte) = bytes.get(at) {
-        at += 1;
-        match byte {
-            b'+' if plus => out.push(b' '),
-            b'%' => {
-                let hex = |i: usize| bytes.get(i).and_then(|&b| char::from(b).to_digit(16));
-                match (hex(at), hex(at + 1)) {
-                    (Some(high), Some(low)) => {
-                        out.push((high << 4 | low) as u8);
-                        at += 2;
-                    }
-                    _ if keep => out.push(byte),
-                    _ => return None,
-                }
-            }
-            _ => out.push(byte),
-        }
+/// Replaces each `+` with a space if `plus` is set.
+fn with_spaces(raw: &str, plus: bool) -> Cow<'_, str> {
+    if plus && raw.contains('+') {
+        return raw.replace('+', " ").into();
     }
-    Some(out)
+    raw.into()
 }
 
 /// The parameters of a query or of a form.
