@@ -56,14 +56,6 @@ pub(crate) struct OutputContext<'a> {
     pub next_file: Box<dyn Fn() -> FileId + 'a>,
 }
 
-impl std::fmt::Debug for OutputContext<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("OutputContext")
-            .field("dir", &self.dir)
-            .finish_non_exhaustive()
-    }
-}
-
 impl<'a> OutputContext<'a> {
     /// The output context of an open database.
     pub(crate) fn of(core: &'a Core) -> Self {
@@ -128,14 +120,6 @@ pub(crate) struct Outputs<'a> {
     /// Whether the blob file's number is derived from its contents.
     blob_is_shared: bool,
     pacing: Pacing<'a>,
-}
-
-impl std::fmt::Debug for Outputs<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Outputs")
-            .field("written", &self.written)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<'a> Outputs<'a> {

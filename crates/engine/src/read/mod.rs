@@ -831,14 +831,6 @@ pub(crate) struct Run {
     options: ReadOptions,
 }
 
-impl std::fmt::Debug for Run {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Run")
-            .field("files", &self.files)
-            .finish_non_exhaustive()
-    }
-}
-
 impl Run {
     /// A run of these files.
     pub(crate) fn new(core: Arc<Core>, files: RunFiles, options: ReadOptions) -> Self {
@@ -892,16 +884,6 @@ pub(crate) enum Source {
     Table(TableIter),
     /// A deeper level.
     Level(ConcatIter<Run>),
-}
-
-impl std::fmt::Debug for Source {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Memtable(_) => "Memtable",
-            Self::Table(_) => "Table",
-            Self::Level(_) => "Level",
-        })
-    }
 }
 
 macro_rules! each {

@@ -12,8 +12,6 @@
 //! Including the offset detects misdirected reads and writes. A block is stored uncompressed if compression saves less
 //! than an eighth, which would not be worth the cost of decompressing it.
 
-use std::fmt;
-
 use firn_io::checksum::{crc32c, crc32c_append, mask};
 use firn_io::codec::get_u32;
 use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_output_size};
@@ -39,12 +37,6 @@ pub(crate) struct Compressor {
     has_dictionary: bool,
     /// Whether a block has been stored that needs the dictionary.
     used_dictionary: bool,
-}
-
-impl fmt::Debug for Compressor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Compressor({:?})", self.compression)
-    }
 }
 
 impl Compressor {

@@ -12,7 +12,6 @@
 //! are in order and have known kinds.
 
 use std::cmp::Ordering;
-use std::fmt;
 use std::sync::Arc;
 
 use firn_io::checksum::{crc32c, crc32c_append, mask};
@@ -58,17 +57,6 @@ pub(crate) struct SalvagedTable {
     pub(crate) blocks: Vec<(u64, usize)>,
     /// The errors found, in order of discovery.
     pub(crate) errors: Vec<Error>,
-}
-
-impl fmt::Debug for SalvagedTable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "SalvagedTable({}, {} blocks)",
-            self.id,
-            self.blocks.len()
-        )
-    }
 }
 
 impl SalvagedTable {
@@ -362,16 +350,6 @@ pub(crate) struct SalvageIter {
     separator_buf: Vec<u8>,
     bytes: u64,
     ended: bool,
-}
-
-impl fmt::Debug for SalvageIter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "SalvageIter({:?}, block {})",
-            self.parts, self.next_block
-        )
-    }
 }
 
 impl SalvageIter {
