@@ -4,7 +4,7 @@
 //! A follower uploads what it has, once, in three situations:
 //!
 //! * There is no leader, so the last writes would otherwise stay unsent.
-//! * The term has changed. The new leader may be an earlier release, which has no spool and waits for the others.
+//! * The term has changed. The new leader may lack changes that this node has.
 //! * The leader has asked for changes that it lacks. It waits for [`HANDOVER_PERIOD`] and then starts a new chain. Only
 //!   time in which the destination is reachable counts toward the wait, and further elections do not restart it.
 //!

@@ -115,12 +115,7 @@ pub fn copy(source: &Source, options: &Options<'_>, host: &mut dyn Host) -> Resu
 /// Ends an unfinished scan or snapshot in `store`, whose namespace is `namespace`, and keeps its keys.
 pub fn abandon(store: &dyn Target, namespace: &str) -> Result<()> {
     let had_snapshot = abandon_snapshot(store)?;
-    let record = match Record::load(store) {
-        // An older server has no records.
-        Err(refusal) if refusal.reason == Reason::Rejected => None,
-        record => record?,
-    };
-    let Some(mut record) = record else {
+    let Some(mut record) = Record::load(store)? else {
         if had_snapshot {
             return Ok(());
         }
@@ -168,7 +163,7 @@ fn exists(store: &dyn Target, key: &CopiedKey) -> bool {
 /// What `prepare` has found out about the target before the first key is copied.
 #[derive(Default)]
 struct Start {
-    /// Whether the target stores records. An older server does not, nor one that denies it to the user.
+    /// Whether the target stores records. It may deny that to the user.
     has_records: bool,
     /// The namespaces whose keys `--replace` deletes, once the source has sent a key.
     to_replace: Vec<Arc<dyn Target>>,

@@ -169,14 +169,14 @@ impl<'a> Session<'a> {
     /// Fails if the target is over its size limit, so that it would refuse client writes after the cut-over. The
     /// follower's own writes ignore that limit, as those of a Redis replica ignore `maxmemory`.
     pub(super) fn require_room(&self) -> Result<()> {
-        match self.target.command(&[b"FIRN.IMPORT", b"ROOM"]) {
+        match self.call(&[b"ROOM"]) {
             Err(refusal) if refusal.says(NO_ROOM) => {
                 let advice =
                     "there was no cut-over: restart FirnDB with a larger --limits-store-bytes";
                 Err(Failure::new(Cause::Refused, NO_ROOM).advise(advice))
             }
-            // Ignore other errors: an older server does not have `FIRN.IMPORT ROOM`.
-            _ => Ok(()),
+            Err(refusal) => Err(refusal.into()),
+            Ok(_) => Ok(()),
         }
     }
 

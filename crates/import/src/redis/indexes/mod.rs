@@ -21,7 +21,7 @@ use crate::redis::info::Info;
 use crate::redis::rdb::Databases;
 use crate::redis::reader::node::Node;
 use crate::redis::resp::{self, Reply};
-use crate::redis::target::{Reason, Refusal, Target};
+use crate::redis::target::{Refusal, Target};
 use crate::text::{escape, show_key};
 
 /// The warning for [`Indexes::may_hide_aliases`].
@@ -236,11 +236,7 @@ impl Indexes {
         let mut indexes = Self::default();
         for (db, namespace) in target.databases(databases, namespace)? {
             let target = target.in_namespace(&namespace)?;
-            let names = match target.call(&[b"FT._LIST"]) {
-                // An older server has no indexes.
-                Err(refusal) if refusal.reason == Reason::Rejected => continue,
-                names => names?,
-            };
+            let names = target.call(&[b"FT._LIST"])?;
             for name in items(&names).iter().map(word) {
                 match target.call(&[b"FT.INFO", &name]) {
                     Err(refusal) if refusal.failure.message.as_deref().is_some_and(is_gone) => {}
