@@ -247,7 +247,8 @@ impl Drop for SnapshotFiles {
                 }
                 let _ = fs.remove_dir(&dir);
             };
-            self.env.exec.submit(Priority::Low, Box::new(remove));
+            // Compactions may be waiting for the space, so do not queue behind them.
+            self.env.exec.submit(Priority::High, Box::new(remove));
         }
     }
 }

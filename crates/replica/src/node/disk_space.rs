@@ -144,6 +144,10 @@ impl Inner {
     /// Polls this node's free space and updates its limit. Returns whether the disk is full.
     async fn poll_disk(self: &Arc<Self>) -> bool {
         let polled = self.run_blocking(|inner| {
+            if inner.machine.is_out_of_space() {
+                // The cached snapshot keeps the files that compactions have replaced.
+                inner.machine.release_snapshot();
+            }
             let is_log_pinned = inner.disk_space.is_log_pinned.load(Ordering::Relaxed);
             let log_space = LogSpace {
                 segment_bytes: inner.log.segment_bytes(),

@@ -184,7 +184,7 @@ pub(super) async fn run_maintenance(
         } else {
             0
         };
-        if rounds_without_transfer > SNAPSHOT_ROUNDS || is_full && rounds_without_transfer > 0 {
+        if rounds_without_transfer > SNAPSHOT_ROUNDS {
             inner.machine.release_snapshot();
         }
         // These triggers fail only if Raft has stopped, which is reported elsewhere.
@@ -209,8 +209,10 @@ pub(super) async fn run_maintenance(
         };
         let mut progress = status.progress;
         if is_full {
-            // A learner must not keep a full disk from recovering.
-            progress.retain(|id, _| status.membership.is_voter(*id));
+            // Neither a learner nor an absent voter may keep a full disk from recovering.
+            progress.retain(|id, _| {
+                status.membership.is_voter(*id) && !snapshot_transfers.is_silent(*id)
+            });
         }
         let needed_after = retention.needed_after(&progress, &snapshot_transfers.all(), purged);
         let retention_boundary = |bytes, after| inner.log.retention_boundary(bytes, after);

@@ -295,6 +295,16 @@ impl RaftPeer {
         }
     }
 
+    /// Resolves once the peer is silent and this node is short of disk space. A snapshot keeps the files that
+    /// compactions replace, so one that waits for an absent peer would fill the disk.
+    async fn until_snapshot_is_a_burden(&self) -> TransportError {
+        let transfers = &self.snapshot_transfers;
+        while !(transfers.is_silent(self.peer.id) && self.machine.is_out_of_space()) {
+            transfers.missed_heartbeat().await;
+        }
+        TransportError::Unreachable("it misses its heartbeats".to_owned())
+    }
+
     fn append(
         &self,
         prepared: Prepared,
@@ -332,11 +342,16 @@ impl RaftPeer {
             Arc::clone(&self.is_unreachable),
             Arc::clone(&self.recovered_peers),
         );
-        let (class, to) = (self.class, self.peer.id);
+        let to = self.peer.id;
+        let is_heartbeat = self.class == Class::Urgent;
+        let transfers = is_heartbeat.then(|| Arc::clone(&self.snapshot_transfers));
         let track_reachability = move |answer: &Result<Response, RPCError<Types>>| {
             drop(in_flight);
+            if let Some(transfers) = transfers {
+                transfers.record_heartbeat(to, answer.is_ok());
+            }
             let was_unreachable = is_unreachable.swap(answer.is_err(), Ordering::Relaxed);
-            if was_unreachable && answer.is_ok() && class == Class::Urgent {
+            if was_unreachable && answer.is_ok() && is_heartbeat {
                 recovered_peers.push(to);
             }
         };
@@ -611,6 +626,13 @@ impl RaftNetworkV2<Types> for RaftPeer {
                 self.machine.fail_if_damaged(local_snapshot).await;
             }
             sent
+        };
+        let sent = async {
+            tokio::select! {
+                biased;
+                error = self.until_snapshot_is_a_burden() => Err(error),
+                sent = sent => sent,
+            }
         };
         let sent = std::pin::pin!(sent);
         let cancel = std::pin::pin!(cancel);

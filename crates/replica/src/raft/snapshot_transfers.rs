@@ -1,9 +1,10 @@
 //! The state of a leader's outgoing snapshot transfers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::types::NodeId;
 
@@ -16,6 +17,9 @@ pub(crate) struct SnapshotTransfers {
     pub(crate) failed: Mutex<BTreeMap<NodeId, TransferFailure>>,
     /// Whether the leader is compacting its data to get a smaller snapshot.
     is_compacting: AtomicBool,
+    /// The nodes that did not answer their last heartbeat.
+    silent: Mutex<BTreeSet<NodeId>>,
+    missed_heartbeat: Notify,
 }
 
 /// Why the last snapshot transfer to a node failed.
@@ -31,6 +35,25 @@ impl SnapshotTransfers {
     /// Returns all transfers in progress.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, u64> {
         self.running.lock().clone()
+    }
+
+    pub(super) fn record_heartbeat(&self, to: NodeId, is_answered: bool) {
+        if is_answered {
+            self.silent.lock().remove(&to);
+        } else {
+            self.silent.lock().insert(to);
+            self.missed_heartbeat.notify_waiters();
+        }
+    }
+
+    /// Whether a node did not answer its last heartbeat.
+    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
+        self.silent.lock().contains(&node)
+    }
+
+    /// Waits until any node misses a heartbeat.
+    pub(super) async fn missed_heartbeat(&self) {
+        self.missed_heartbeat.notified().await;
     }
 
     /// Whether a node waits for a smaller snapshot.
