@@ -82,13 +82,16 @@ impl Session {
     /// Registers the keys that a command will read.
     #[cold]
     pub(crate) fn record_reads(&mut self, command: &Command, args: Args<'_>) -> SessionResult {
-        let is_script = command.group == "scripting";
-        let is_read = !is_script && command.is("readonly");
-        if (is_script || is_read) && self.service().store().is_sharded() {
+        // In a cluster, register a script's declared keys in advance. A script normally reports the keys that it has
+        // read, but not if it raises an error.
+        let may_read = match command.group {
+            "scripting" => self.service().store().is_node(),
+            _ => command.is("readonly"),
+        };
+        if may_read && self.service().store().is_sharded() {
             return self.require_registration(command, args);
         }
-        // A script reports the keys that it has read, after it has run.
-        if !self.tracks_reads() || !is_read {
+        if !self.tracks_reads() || !may_read {
             return Ok(());
         }
         let server = (&self.shared.trackers, self.service());
