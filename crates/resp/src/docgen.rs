@@ -74,10 +74,6 @@ const DESCRIBED: &[&str] = &[
     "readwrite",
     "cluster|slots",
     "cluster|shards",
-    "json.del",
-    "json.forget",
-    "json.strlen",
-    "json.debug|memory",
 ];
 
 const HEAD: &str = include_str!("page.md");
@@ -115,10 +111,7 @@ fn missing_commands() -> String {
 
 /// Whether the page leaves the description of a command to the documentation of Redis.
 fn is_standard(command: &Command) -> bool {
-    // The list of Redis's commands is from a server without the JSON module.
-    let is_json = command.name.starts_with("json.");
-    let is_in_redis = is_json || redis_commands().any(|(_, name)| name == command.name);
-    is_in_redis && !DESCRIBED.contains(&command.name)
+    !DESCRIBED.contains(&command.name) && redis_commands().any(|(_, name)| name == command.name)
 }
 
 /// The permission of a command. The page says once that it is on the keys, unless a row names something else.
