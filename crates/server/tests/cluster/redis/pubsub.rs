@@ -259,6 +259,21 @@ async fn an_invalidation_precedes_every_reply_that_could_show_the_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_declared_keys_of_a_script_that_fails_are_tracked() {
+    let cluster = Store::three_nodes().await;
+    let mut writer = cluster.resp(0).await;
+    for mut client in on_every_node(&cluster, "HELLO 3").await {
+        assert_eq!(client.line("CLIENT TRACKING on").await, ok());
+        client
+            .line("EVAL redis.call('get',KEYS[1]);error('x') 1 a")
+            .await;
+        writer.line("INCR a").await;
+        client.send(b"GET other\r\n").await;
+        assert_eq!(client.reply().await.items()[1].items(), [bulk("a")]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: cargo xtask test"]
 async fn a_refused_channel_name_reaches_no_node_and_spares_its_pipeline() {
     let cluster = Store::three_nodes().await;
