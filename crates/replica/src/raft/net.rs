@@ -295,8 +295,25 @@ impl RaftPeer {
         }
     }
 
-    /// Resolves once the peer is silent and this node is short of disk space. A snapshot keeps the files that
-    /// compactions replace, so one that waits for an absent peer would fill the disk.
+    /// Fails if a snapshot for the peer would be made in vain. A snapshot keeps the files that compactions replace, so
+    /// one that waits for an absent peer would fill the disk.
+    async fn check_ready_for_snapshot(&self) -> Result<(), TransportError> {
+        if self.snapshot_transfers.is_silent(self.peer.id) {
+            // A peer that is far away may miss its heartbeats, and still answer within this timeout.
+            let ping = Request::Ping.encode().into();
+            let timeout = self.transfer.timeout;
+            self.transport
+                .call(&self.peer, Class::Bulk, ping, timeout)
+                .await?;
+        }
+        if !self.snapshot_transfers.admit_offer(self.peer.id) {
+            let reason = "a smaller snapshot is being made";
+            return Err(TransportError::Unreachable(reason.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Resolves once the peer is silent and this node is short of disk space.
     async fn until_snapshot_is_a_burden(&self) -> TransportError {
         let transfers = &self.snapshot_transfers;
         while !(transfers.is_silent(self.peer.id) && self.machine.is_out_of_space()) {
@@ -598,9 +615,13 @@ impl RaftNetworkV2<Types> for RaftPeer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        if !self.snapshot_transfers.admit_offer(self.peer.id) {
-            let error = TransportError::Unreachable("a smaller snapshot is being made".to_owned());
-            return Err(StreamingError::Unreachable(Unreachable::new(&error)));
+        let mut cancel = std::pin::pin!(cancel);
+        tokio::select! {
+            biased;
+            checked = self.check_ready_for_snapshot() => {
+                checked.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
+            }
+            closed = &mut cancel => return Err(closed.into()),
         }
         let sender = Sender {
             env: self.env.clone(),
@@ -635,10 +656,11 @@ impl RaftNetworkV2<Types> for RaftPeer {
             }
         };
         let sent = std::pin::pin!(sent);
-        let cancel = std::pin::pin!(cancel);
         match futures_util::future::select(sent, cancel).await {
             futures_util::future::Either::Left((Ok(follower_vote), _)) => {
                 self.snapshot_transfers.failed.lock().remove(&self.peer.id);
+                // It was cached only for resuming. A transfer to another node keeps its own reference.
+                self.machine.release_snapshot();
                 Ok(SnapshotResponse {
                     vote: raft_vote(follower_vote),
                 })

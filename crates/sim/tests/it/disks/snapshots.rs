@@ -164,12 +164,10 @@ fn a_leader_compacts_for_a_follower_without_room_for_its_garbage() {
 }
 
 #[test]
-fn a_leader_that_is_short_of_space_keeps_no_snapshot_for_an_absent_follower() {
+fn a_leader_makes_no_snapshot_for_an_absent_follower() {
     simulate(async {
         let (cluster, leader, _) = with_outdated_follower(8).await;
         let disk = &cluster.machines[&leader].disk;
-        disk.set_capacity(disk.used_bytes() + DATA_BYTES / 2);
-        sleep(Duration::from_secs(2)).await;
         let snapshots = Path::new(ROOT).join("snapshots");
         for _ in 0..100 {
             let files = disk.files();
