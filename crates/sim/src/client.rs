@@ -156,9 +156,10 @@ impl Load {
             phantoms: settings
                 .has_phantoms
                 .then(|| Phantoms::start(cluster.endpoints(), seed ^ 0x5ea7)),
-            read_sets: settings
-                .has_read_sets
-                .then(|| ReadSets::start(cluster.endpoints(), seed ^ 0x5ca2)),
+            read_sets: settings.has_read_sets.then(|| {
+                let applied = Arc::clone(&cluster.invariant_checker);
+                ReadSets::start(cluster.endpoints(), applied, seed ^ 0x5ca2)
+            }),
             nodes: cluster.endpoints(),
             history,
             is_over,

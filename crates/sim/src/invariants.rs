@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use firn_io::checksum::xxh3_64_seeded;
+use firn_replica::command::Command;
 use firn_replica::machine::ApplyListener;
-use firn_replica::types::Entry;
+use firn_replica::types::{Entry, Payload};
 use firn_replica::{Node, NodeId, Outcome, Role, Status};
 use parking_lot::Mutex;
 
@@ -25,6 +26,8 @@ struct Seen {
     snapshots_sent: BTreeSet<(NodeId, u64)>,
     /// By log index: the hash of the contents, and the first node that reported it.
     contents: BTreeMap<u64, (u64, NodeId)>,
+    /// By the last version of a write: the timestamp of its entry, in Unix milliseconds.
+    entry_times: BTreeMap<u64, u64>,
     leaders: BTreeMap<u64, NodeId>,
     compared: u64,
     snapshot_count: u64,
@@ -82,6 +85,11 @@ impl InvariantChecker {
         self.seen.lock().compared
     }
 
+    /// The time by which expiry was judged for the write that ends with `version`, in Unix milliseconds.
+    pub fn entry_time_ms(&self, version: u64) -> Option<u64> {
+        self.seen.lock().entry_times.get(&version).copied()
+    }
+
     /// The highest term in which a leader was seen.
     pub fn greatest_term(&self) -> u64 {
         let seen = self.seen.lock();
@@ -116,6 +124,15 @@ impl InvariantChecker {
         let index = entry.id.index;
         let seen = &mut *self.seen.lock();
         let (first, by) = *seen.applied.entry(index).or_insert((hash, id));
+        if let Payload::Command(command) = &entry.payload
+            && let Ok(command) = Command::decode(command)
+        {
+            for outcome in outcomes {
+                if let Outcome::Written { last, .. } = outcome {
+                    seen.entry_times.insert(last.0, command.time_ms);
+                }
+            }
+        }
         let last = seen.last.insert((id, incarnation), index);
         let got_snapshot = index
             .checked_sub(1)

@@ -5,8 +5,11 @@
 //! the versions and tombstones that validation would look at.
 //!
 //! Every write also puts a *receipt*: an extra key whose version gives the write's position in the log, and whose
-//! expiry gives its time. The checker replays the writes in that order. At each committed transaction, the range must
-//! be exactly as the transaction scanned it.
+//! expiry gives the time from which its TTL counts. The checker replays the writes in that order. At each committed
+//! transaction, the range must be exactly as the transaction scanned it.
+//!
+//! Keys expire by the timestamp of the write's entry. That is earlier than the receipt's time while a transaction of
+//! another workload holds expiry back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{CONVERGE_TIMEOUT, Endpoint, Endpoints};
 use crate::commands::any_node;
+use crate::invariants::InvariantChecker;
 
 const NAMESPACE: NamespaceId = NamespaceId(0);
 const RANGES: u64 = 12;
@@ -77,7 +81,10 @@ struct Sent {
 struct Receipt {
     version: u64,
     token: usize,
+    /// The time from which the write's TTL counts.
     time_ms: u64,
+    /// The timestamp of the write's entry.
+    horizon_ms: u64,
 }
 
 /// Replays the writes that have receipts. Returns the number of transactions among them.
@@ -92,8 +99,9 @@ fn check(sent: &[Sent], mut receipts: Vec<Receipt>) -> Result<u64, String> {
     // The token and the expiry of each key.
     let mut keys = BTreeMap::<Key, (usize, Option<u64>)>::new();
     let mut transactions = 0;
-    for Receipt { token, time_ms, .. } in receipts {
-        keys.retain(|_, (_, expiry)| expiry.is_none_or(|at_ms| at_ms > time_ms));
+    for receipt in receipts {
+        let Receipt { token, time_ms, .. } = receipt;
+        keys.retain(|_, (_, expiry)| expiry.is_none_or(|at_ms| at_ms > receipt.horizon_ms));
         if let Some((range, found)) = &sent[token].scanned {
             let live = keys.range((*range, 0)..(range + 1, 0));
             let live: Contents = live.map(|(_, (token, _))| *token).collect();
@@ -137,15 +145,19 @@ fn scan(db: &Db, range: u64) -> firn_engine::Result<(Contents, ReadSet)> {
     Ok((found, reads))
 }
 
-fn receipts(db: &Db) -> firn_engine::Result<Vec<Receipt>> {
+fn receipts(db: &Db, applied: &InvariantChecker) -> firn_engine::Result<Vec<Receipt>> {
     let range = ScanOptions::range(b"receipt.".to_vec(), b"receipt/".to_vec());
     let mut entries = db.scan(&db.default_namespace(), range)?;
     let mut all = Vec::new();
     while entries.next()? {
+        let version = entries.version().0;
         all.push(Receipt {
-            version: entries.version().0,
+            version,
             token: token_of(entries.value()),
             time_ms: entries.expires_at_ms().expect("a receipt expires") - RECEIPT_TTL_MS,
+            horizon_ms: applied
+                .entry_time_ms(version)
+                .expect("a receipt ends its write"),
         });
     }
     Ok(all)
@@ -303,20 +315,26 @@ impl Shared {
 #[derive(Debug)]
 pub struct ReadSets {
     shared: Arc<Shared>,
+    applied: Arc<InvariantChecker>,
     task: JoinHandle<()>,
     seed: u64,
 }
 
 impl ReadSets {
     /// Starts sending transactions to random running nodes.
-    pub fn start(nodes: Arc<Mutex<Endpoints>>, seed: u64) -> Self {
+    pub fn start(nodes: Arc<Mutex<Endpoints>>, applied: Arc<InvariantChecker>, seed: u64) -> Self {
         let shared = Arc::new(Shared {
             nodes,
             sent: Mutex::default(),
             is_over: AtomicBool::new(false),
         });
         let task = tokio::spawn(Arc::clone(&shared).run(Rng::new(seed)));
-        Self { shared, task, seed }
+        Self {
+            shared,
+            applied,
+            task,
+            seed,
+        }
     }
 
     /// Starts no more transactions.
@@ -335,7 +353,9 @@ impl ReadSets {
         let mut rng = Rng::new(!self.seed);
         let begin = Instant::now();
         while begin.elapsed() < CONVERGE_TIMEOUT {
-            if let Some(receipts) = self.shared.read(&mut rng, receipts).await {
+            let applied = Arc::clone(&self.applied);
+            let read = move |db: &Db| receipts(db, &applied);
+            if let Some(receipts) = self.shared.read(&mut rng, read).await {
                 return check(&self.shared.sent.lock(), receipts);
             }
             sleep(Duration::from_millis(50)).await;
@@ -376,6 +396,7 @@ mod tests {
                 version: token as u64,
                 token,
                 time_ms: 10 * token as u64,
+                horizon_ms: 10 * token as u64,
             };
             let checked = check(&sent, (0..3).map(receipt).collect());
             assert_eq!(checked.is_ok(), is_valid, "{sent:?}");
