@@ -12,6 +12,7 @@ use firn_io::rng::{Rng, SeededEntropy};
 
 use crate::base::batch::{BatchReader, Condition, Requirement, WriteBatch};
 use crate::base::key::{NamespaceId, SeqNo};
+use crate::base::log_space::{Headroom, LogSpace};
 use crate::base::options::Options;
 use crate::base::test_stepper::stepper;
 use crate::read::watch::{Step as WatchStep, WatchOptions};
@@ -861,4 +862,30 @@ fn an_existing_blob_file_with_the_same_id_is_not_overwritten() {
         .into_iter()
         .filter(|path| !is_counted(path));
     assert_eq!(others.count(), 1, "{:?}", after.disk.files());
+}
+
+#[test]
+fn a_disk_is_not_full_while_the_log_can_shrink() {
+    let node = Node::open(MemFs::new(), 1);
+    let mut batch = WriteBatch::new();
+    batch.put(NamespaceId(0), b"key", b"value").unwrap();
+    let mut entry = Entry {
+        time_ms: 1_000,
+        steps: vec![Step::Write(Vec::new(), batch)],
+    };
+    apply(&node, 1, &mut entry);
+    node.db.flush().unwrap();
+    node.db.wait_idle().unwrap();
+    // The log has taken all the space, including that of the next compaction.
+    node.disk.set_capacity(node.disk.used_bytes());
+    let measure = |is_shrinking| {
+        node.applier.measure_space(LogSpace {
+            segment_bytes: 0,
+            is_shrinking,
+        })
+    };
+    assert_eq!(measure(true), Headroom::Pending);
+    while node.exec.run_one() {}
+    assert_eq!(measure(true), Headroom::Pending);
+    assert_eq!(measure(false), Headroom::Full);
 }

@@ -54,7 +54,7 @@ pub(crate) fn measure(core: &Arc<Core>) -> Balance {
     let balance = core.measure_space();
     if core.disk_full.load(Ordering::Acquire) {
         core.work_done.notify_all();
-    } else if balance.is_overdrawn && is_idle {
+    } else if balance.is_overdrawn && is_idle && !is_log_shrinking(core) {
         declare_full(core, "the free space is needed to flush and compact");
     } else if balance.is_at_limit() || balance.room.is_tight && !was_tight {
         request(core, &mut core.work.lock());
@@ -63,6 +63,12 @@ pub(crate) fn measure(core: &Arc<Core>) -> Balance {
         schedule(core);
     }
     balance
+}
+
+/// Whether the owner of an external log is about to free a part of it. Until it has, the disk is not full.
+fn is_log_shrinking(core: &Core) -> bool {
+    let external = core.external.as_ref();
+    external.is_some_and(|owner| owner.log_space.lock().is_shrinking)
 }
 
 /// Has room made for a writer that waits with a batch of `bytes`.
@@ -155,9 +161,7 @@ pub(super) fn settle(core: &Arc<Core>) {
     work.room.flushed_at = None;
     work.room.exhausted_at = Some(core.written_bytes());
     drop(work);
-    let external = core.external.as_ref();
-    let is_log_shrinking = external.is_some_and(|owner| owner.log_space.lock().is_shrinking);
-    if balance.is_at_limit() && !is_log_shrinking {
+    if balance.is_at_limit() && !is_log_shrinking(core) {
         declare_full(core, "no more space can be freed");
     }
     core.work_done.notify_all();
