@@ -871,11 +871,6 @@ impl StateMachine {
         self.shared.opened.lock().applier.is_short_of_room()
     }
 
-    /// See [`Applier::needs_remaining_space`].
-    pub(crate) fn needs_remaining_space(&self) -> bool {
-        self.shared.opened.lock().applier.needs_remaining_space()
-    }
-
     /// See [`Applier::is_log_scarce`].
     pub(crate) fn is_log_scarce(&self) -> bool {
         self.shared.opened.lock().applier.is_log_scarce()

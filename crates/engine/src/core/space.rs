@@ -170,8 +170,6 @@ pub(crate) struct Balance {
     pub(crate) last_put_bytes: u64,
     /// The size of the deletes that may be admitted without waiting for compactions.
     deletable_bytes: u64,
-    /// Whether any further write would take space that compactions need.
-    pub(crate) is_step_reached: bool,
     /// Whether less than the step is left, because another program has taken it or writes could not be refused.
     pub(crate) is_overdrawn: bool,
     /// Whether a compaction may have to be smaller than the picker would like.
@@ -233,7 +231,6 @@ impl Ledger {
             } else {
                 beyond(step_bytes)
             },
-            is_step_reached: beyond(step_bytes) == 0,
             is_overdrawn: spare_bytes < self.needed_bytes(),
             limits_compactions: room_bytes < self.file_bytes,
             room: Room {

@@ -607,11 +607,6 @@ impl Applier {
         self.is_disk_full() || self.core.space.is_tight() || last_error(&self.core)
     }
 
-    /// Whether any further entry would take space that compactions need, while they may still make room.
-    pub fn needs_remaining_space(&self) -> bool {
-        self.core.space.is_tight() && !self.is_disk_full() && self.core.balance().is_step_reached
-    }
-
     /// Whether the log should do with small segments, and with one spare.
     pub fn is_log_scarce(&self) -> bool {
         self.core.is_log_scarce()

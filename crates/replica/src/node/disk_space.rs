@@ -13,8 +13,7 @@
 //! the last announced limit, and reports a full disk.
 //!
 //! A node that has no room for puts, but is still compacting or purging, reports the limit [`MAKING_ROOM`]. While that
-//! is the cluster's limit, writes wait in the leader's queue, as they do on a single server. A majority does not wait
-//! for the other nodes. So those reject entries by themselves before they use the space that their compactions need.
+//! is the cluster's limit, writes wait in the leader's queue, as they do on a single server.
 //!
 //! Between two polls the leader admits writes for only a fraction of the free space, and then waits for the next poll.
 //! Other processes can still fill the disk faster. On a full disk the log therefore accepts only what fits in its
@@ -255,12 +254,6 @@ impl Inner {
     pub(super) fn is_log_space_low(&self) -> bool {
         let shortages = self.disk_space.shortages.load(Ordering::Relaxed);
         self.log.out_of_space_count() > shortages || self.machine.is_disk_full()
-    }
-
-    /// Whether this follower must reject entries until it has made room. It need not while the whole cluster is short
-    /// of space, because the leader then holds back the puts, and deletes must get through.
-    pub(super) fn must_make_room(&self) -> bool {
-        self.disk_space.cluster_limit.get() > MAKING_ROOM && self.machine.needs_remaining_space()
     }
 
     /// Whether the log can accept `bytes` more of entries. On a full disk they must fit in the existing segments,

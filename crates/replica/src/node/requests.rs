@@ -171,9 +171,8 @@ impl Inner {
         // Refuse entries while the log's disk has stalled. They would pile up in memory, because the leader resends
         // them after each timeout.
         let is_stalled = || self.log.waiting_time() >= self.options.timing.election_max * 2;
-        let lacks_space =
-            || self.log_can_accept(bytes) != Some(true) || is_full() || self.must_make_room();
-        if !is_heartbeat && (lacks_space() || is_stalled()) {
+        if !is_heartbeat && (self.log_can_accept(bytes) != Some(true) || is_full() || is_stalled())
+        {
             // The node keeps following and voting. The leader will retry.
             return Err(Error::Overloaded);
         }
