@@ -1033,8 +1033,21 @@ impl Core {
         if let Some(first) = self.feed.first_of(segment) {
             return Ok(Some(first));
         }
-        let mut tail = Tail::new(Lsn::new(segment, 0));
         let limit = end.min(Lsn::new(segment, u32::MAX));
+        let is_durable = log.synced() >= limit;
+        match self.read_first_of_segment(log, segment, limit) {
+            // A record that awaits its sync may still be in the log's buffer, and not in the file.
+            Err(Error::Corruption { .. }) if !is_durable => {
+                check_may_wait()?;
+                self.sync_log(log, end)?;
+                self.read_first_of_segment(log, segment, limit)
+            }
+            read => read,
+        }
+    }
+
+    fn read_first_of_segment(&self, log: &Log, segment: u32, limit: Lsn) -> Result<Option<SeqNo>> {
+        let mut tail = Tail::new(Lsn::new(segment, 0));
         match tail.next(log, limit) {
             Ok(Some(record)) if record.start.segment() == segment => {
                 let first = Header::of(log, &record)?.first;

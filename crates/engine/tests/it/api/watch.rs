@@ -310,6 +310,19 @@ fn a_watch_without_a_start_version_reports_only_later_commits() {
     assert!(db.watch(WatchOptions::default().namespace("none")).is_err());
 }
 
+/// Until its sync, the record of such a write is in memory, where a reader of the WAL's files does not see it.
+#[test]
+fn a_watch_can_start_at_a_write_that_awaits_its_sync() {
+    let fixture = Fixture::new(1);
+    let db = fixture.open(tiny()).unwrap();
+    let mut batch = WriteBatch::new();
+    batch.put(&db.default_namespace(), b"a", b"").unwrap();
+    let ticket = db.submit(batch, &WriteOptions::sync()).unwrap();
+    let mut watch = db.watch(from(1)).unwrap();
+    ticket.wait().unwrap();
+    assert_eq!(all(&mut watch).len(), 1);
+}
+
 /// Versions before a watch's start position are not reused after a power loss, even if they were buffered writes.
 #[test]
 fn the_start_position_of_a_watch_survives_power_loss() {
