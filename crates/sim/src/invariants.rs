@@ -129,7 +129,8 @@ impl InvariantChecker {
         {
             for outcome in outcomes {
                 if let Outcome::Written { last, .. } = outcome {
-                    seen.entry_times.insert(last.0, command.time_ms);
+                    // A later write without operations reports the same version.
+                    seen.entry_times.entry(last.0).or_insert(command.time_ms);
                 }
             }
         }
