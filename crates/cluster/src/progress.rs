@@ -72,7 +72,7 @@ pub struct Progress {
     pub seen: BTreeMap<NodeId, u64>,
     /// The peer addresses in the node's membership.
     pub addresses: BTreeMap<NodeId, String>,
-    /// The voters in the node's membership. Release 0.1.2 reports none.
+    /// The voters in the node's membership. Empty until it has published a report.
     pub voters: BTreeSet<NodeId>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn voting_when_behind(
     if own >= best {
         return Voting::ALL;
     }
-    // Also keep voters that report no log: they may run an earlier release, and may have the best log.
+    // Also keep voters that report no log: they may not have published a report yet, and may have the best log.
     logs.retain(|_, last| last.is_none() || *last == best);
     Voting::Only(logs.into_keys().collect())
 }

@@ -1028,7 +1028,8 @@ impl Core {
         Ok(next)
     }
 
-    /// The sequence number of a segment's first operation; `None` if the segment is empty or was removed.
+    /// The sequence number of a segment's first operation; `None` if the segment is empty or was removed. May sync the
+    /// WAL.
     fn first_of_segment(&self, log: &Log, segment: u32, end: Lsn) -> Result<Option<SeqNo>> {
         if let Some(first) = self.feed.first_of(segment) {
             return Ok(Some(first));

@@ -65,7 +65,8 @@ pub(crate) fn measure(core: &Arc<Core>) -> Balance {
     balance
 }
 
-/// Whether the owner of an external log is about to free a part of it. Until it has, the disk is not full.
+/// Whether the owner of an external log is about to free a part of it. Until it has, the disk is not full. For
+/// example, a Raft log of 250 MiB may have grown into the reserve, and its next purge returns nearly all of that.
 fn is_log_shrinking(core: &Core) -> bool {
     let external = core.external.as_ref();
     external.is_some_and(|owner| owner.log_space.lock().is_shrinking)

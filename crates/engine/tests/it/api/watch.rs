@@ -310,7 +310,7 @@ fn a_watch_without_a_start_version_reports_only_later_commits() {
     assert!(db.watch(WatchOptions::default().namespace("none")).is_err());
 }
 
-/// Until its sync, the record of such a write is in memory, where a reader of the WAL's files does not see it.
+/// The record of a `sync` write stays in memory until its sync, so a reader of the WAL's files does not see it yet.
 #[test]
 fn a_watch_can_start_at_a_write_that_awaits_its_sync() {
     let fixture = Fixture::new(1);
