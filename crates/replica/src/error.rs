@@ -23,7 +23,7 @@ pub enum Error {
     NoQuorum,
     /// The outcome is unknown: the write may have reached the leader's log, and may or may not commit later.
     Unknown(String),
-    /// Too many requests are pending. Nothing was written. Retry later.
+    /// Too many writes are pending, or the disks must first make room. Nothing was written. Retry later.
     Overloaded,
     /// The leader did not propose a forwarded write, because a transaction has priority on its keys.
     /// [`Replicator::propose`](crate::Replicator::propose) retries, and never returns this error.
@@ -55,7 +55,7 @@ impl fmt::Display for Error {
             Self::NotLeader { leader: None } => f.write_str("no leader is known"),
             Self::NoQuorum => f.write_str("no quorum responded in time; nothing was written"),
             Self::Unknown(detail) => write!(f, "the outcome of the write is unknown: {detail}"),
-            Self::Overloaded => f.write_str("too many requests in flight; nothing was written"),
+            Self::Overloaded => f.write_str("the cluster cannot store writes as fast as they arrive; nothing was written"),
             Self::Delayed => {
                 f.write_str("a transaction has priority on the keys; nothing was written")
             }
