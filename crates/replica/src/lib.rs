@@ -90,6 +90,7 @@ pub mod replicator;
 pub mod request_id;
 pub mod shard;
 pub mod sim_control;
+pub mod snapshot;
 mod time;
 pub mod transfer;
 pub mod transport;

@@ -25,9 +25,9 @@
 //! The **purge point** is the last flushed entry, up to which the Raft log may be discarded. Advancing it costs at most
 //! one flush. On a full disk it still advances to the last successful flush.
 //!
-//! A **snapshot** is a directory of hard links to the engine's files as of one entry, preferably that of the last
-//! rotation. It is created on demand and is immutable. It is released after a period without transfers, since it pins
-//! deleted files. Installation creates a new state directory, switches to it (see [`crate::data_dir`]) and opens it.
+//! A [**snapshot**](crate::snapshot) has the engine's files as of one entry, preferably that of the last rotation. It
+//! is created on demand and is immutable. It is released after a period without transfers, since it pins deleted
+//! files. Installation creates a new state directory, switches to it (see [`crate::data_dir`]) and opens it.
 //! The old state is closed and removed, so its readers get an error. New readers get the new state.
 
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ use firn_io::codec::{Reader, put_bytes, put_u8};
 use firn_io::exec::{Executor, Priority};
 use firn_io::fs::{Fs, copy};
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -64,12 +64,13 @@ use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
 use crate::index_marks::Coverage;
 use crate::log_store::{LogStore, LogStoreOptions};
-use crate::message::{SnapshotFile, SnapshotMeta};
+use crate::message::SnapshotMeta;
 use crate::outcome::Outcome;
 use crate::planted::{self, Bug};
 use crate::receipts::{Label, Receipts};
 use crate::shard::apply::ShardApplier;
 use crate::shard::{Fence, ShardState, ShardView};
+use crate::snapshot::Snapshot;
 use crate::types::{Entry, LogId, Membership, NodeId, Payload, Vote};
 
 const METADATA_VERSION: u8 = 1;
@@ -214,68 +215,6 @@ impl RaftMetadata {
         });
         let damaged = |error| firn_io::Error::corruption(dir, 0, format!("manifest: {error}"));
         Ok(metadata.map_err(damaged)?)
-    }
-}
-
-/// The engine's files as of one entry. Cheap to clone. The files of a locally created snapshot are removed when the
-/// last clone is dropped.
-#[derive(Clone, Debug)]
-pub struct Snapshot {
-    /// The snapshot's log position and membership.
-    pub meta: SnapshotMeta,
-    files: Arc<SnapshotFiles>,
-}
-
-#[derive(Debug)]
-struct SnapshotFiles {
-    env: Env,
-    dir: PathBuf,
-    remove_on_drop: bool,
-    /// The file list with checksums, computed on the first transfer by reading all files.
-    listed: OnceCell<Arc<[SnapshotFile]>>,
-}
-
-impl Drop for SnapshotFiles {
-    fn drop(&mut self) {
-        if self.remove_on_drop {
-            let (fs, dir) = (Arc::clone(&self.env.fs), std::mem::take(&mut self.dir));
-            let remove = move || {
-                // The node's next open removes any leftovers.
-                let Ok(entries) = fs.list(&dir) else { return };
-                for entry in entries {
-                    let _ = fs.remove_file(&dir.join(entry.name));
-                }
-                let _ = fs.remove_dir(&dir);
-            };
-            // Compactions may be waiting for the space, so do not queue behind them.
-            self.env.exec.submit(Priority::High, Box::new(remove));
-        }
-    }
-}
-
-impl Snapshot {
-    /// Wraps the files received into `dir`. Dropping the snapshot does not remove them.
-    pub fn received(env: Env, dir: PathBuf, meta: SnapshotMeta) -> Self {
-        let files = SnapshotFiles {
-            env,
-            dir,
-            remove_on_drop: false,
-            listed: OnceCell::new(),
-        };
-        Self {
-            meta,
-            files: Arc::new(files),
-        }
-    }
-
-    /// The file system and directory that hold the snapshot's files.
-    pub fn location(&self) -> (&Arc<dyn Fs>, &Path) {
-        (&self.files.env.fs, &self.files.dir)
-    }
-
-    /// The cached file list, filled on the first transfer.
-    pub(crate) fn listed(&self) -> &OnceCell<Arc<[SnapshotFile]>> {
-        &self.files.listed
     }
 }
 
@@ -955,17 +894,13 @@ impl StateMachine {
     /// Returns a snapshot that includes entry `wanted`, reusing the cached one if possible. Blocks.
     fn make_snapshot(&self, wanted: Option<LogId>) -> Result<Snapshot> {
         let shared = &*self.shared;
-        let (applier, snapshots, at, before) = {
-            let opened = shared.opened.lock();
-            let at = opened.applied;
-            let before = opened.snapshot.clone();
-            (
-                Arc::clone(&opened.applier),
-                opened.data_dir.snapshots(),
-                at,
-                before,
-            )
-        };
+        let opened = shared.opened.lock();
+        let applier = Arc::clone(&opened.applier);
+        let snapshots = opened.data_dir.snapshots();
+        let state_dir = opened.data_dir.state_dir();
+        let at = opened.applied;
+        let before = opened.snapshot.clone();
+        drop(opened);
         if let Some(before) = before.filter(|before| before.meta.last >= wanted) {
             return Ok(before);
         }
@@ -983,15 +918,8 @@ impl StateMachine {
         };
         let (applied, metadata) = applier.checkpoint(&dir, wanted.map(position))?;
         let metadata = RaftMetadata::decode(&dir, &metadata)?;
-        let snapshot = Snapshot {
-            meta: metadata.into_meta(applied.map(log_id)),
-            files: Arc::new(SnapshotFiles {
-                env: shared.env.clone(),
-                dir,
-                remove_on_drop: true,
-                listed: OnceCell::new(),
-            }),
-        };
+        let meta = metadata.into_meta(applied.map(log_id));
+        let snapshot = Snapshot::made(shared.env.clone(), dir, state_dir, meta)?;
         shared.opened.lock().snapshot = Some(snapshot.clone());
         Ok(snapshot)
     }
@@ -1145,9 +1073,13 @@ impl StateMachine {
         .await
     }
 
-    /// Verifies a local snapshot that a peer rejected, and marks the state as failed if it is corrupt. A node that
-    /// cannot bring followers up to date must not lead.
-    pub(crate) async fn fail_if_damaged(&self, snapshot: Snapshot) {
+    /// Verifies the local snapshot after a peer has rejected it, and marks the state as failed if it is corrupt. A node
+    /// that cannot bring followers up to date must not lead.
+    pub(crate) async fn fail_if_damaged(&self) {
+        let Ok(snapshot) = self.snapshot_with(None).await else {
+            // The next transfer reports the error.
+            return;
+        };
         if let Err(error @ Error::Protocol(_)) = self.check_snapshot(snapshot).await {
             self.shared.opened.lock().failed = Some(error.to_string());
         }

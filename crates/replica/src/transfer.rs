@@ -6,7 +6,7 @@
 //!    replies with the number of bytes that it has of each. It has a whole file if an earlier transfer delivered it or
 //!    its own state has an identical one (as with blob files, see [`crate::machine`]), and a prefix if a transfer was
 //!    interrupted.
-//! 2. *Chunks* carry the rest, file by file and in order, with several in flight. Each chunk has a CRC-32C, and a file
+//! 2. *Chunks* carry the rest, file by file, with several in flight. Each chunk has a CRC-32C, and a file
 //!    is accepted only if its hash matches. The sender limits its rate, to leave most of the network and disk bandwidth
 //!    to log replication, which uses another connection.
 //! 3. *Install*: the receiver assembles the files under their real names, Raft installs them ([`crate::machine`]), and
@@ -15,6 +15,9 @@
 //! The receiver reuses its own SSTables under any name, and its blob files under the same name. A chunk has up to 1
 //! MiB. Four are in flight at a time, at up to 64 MiB per second. A voter on whose disk the snapshot fits only in place
 //! of the old state first discards that (see `node::discard`).
+//!
+//! Files that a compaction has replaced meanwhile are sent first, because the sender gets their space back once they are
+//! delivered. So a sender that is short of space can go on compacting, and taking writes, at the pace of the transfer.
 //!
 //! Every step is idempotent. After a lost message the sender repeats the offer to learn what is missing.
 //!
@@ -55,11 +58,11 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::data_dir::{READY, is_from_transfer};
 use crate::error::{Error, Result};
-use crate::machine::Snapshot;
 use crate::message::{
     MAX_CHUNK_BYTES, MAX_FILE_NAME_BYTES, MAX_SNAPSHOT_FILES, Refusal, Request, Response,
     SnapshotChunk, SnapshotFile, SnapshotMeta,
 };
+use crate::snapshot::Snapshot;
 use crate::transport::{Class, Peer, Transport, TransportError};
 use crate::types::{LogId, Vote};
 
@@ -197,7 +200,7 @@ impl Sender {
         self,
         to: Peer,
         vote: Vote,
-        snapshot: Snapshot,
+        mut snapshot: Snapshot,
     ) -> std::result::Result<Vote, TransportError> {
         let failed = |error: Error| TransportError::Unreachable(format!("the snapshot: {error}"));
         let listed = snapshot.listed();
@@ -237,7 +240,7 @@ impl Sender {
                 let detail = "the reported progress does not match the offered files".to_owned();
                 return Err(refused(&to, Response::Refused(Refusal::Malformed(detail))));
             }
-            match self.send_chunks(&to, &snapshot, &files, &have).await? {
+            match self.send_chunks(&to, &mut snapshot, &files, &have).await? {
                 Sent::All => {}
                 Sent::OfferAgain => continue,
             }
@@ -272,21 +275,31 @@ impl Sender {
     async fn send_chunks(
         &self,
         to: &Peer,
-        snapshot: &Snapshot,
+        snapshot: &mut Snapshot,
         files: &[SnapshotFile],
         have: &[u64],
     ) -> std::result::Result<Sent, TransportError> {
         let failed = |error: Error| TransportError::Unreachable(format!("the snapshot: {error}"));
-        let (fs, dir) = snapshot.location();
-        let mut in_flight: VecDeque<BoxFuture<'static, _>> = VecDeque::new();
-        let mut due = Instant::now();
-        for (number, (file, &have)) in files.iter().zip(have).enumerate() {
-            if have == file.bytes {
-                continue;
+        let mut missing = Vec::new();
+        for (number, file) in files.iter().enumerate() {
+            if have[number] == file.bytes {
+                snapshot.release(&file.name);
+            } else {
+                missing.push(number);
             }
+        }
+        let mut in_flight = VecDeque::new();
+        let mut due = Instant::now();
+        while !missing.is_empty() {
+            let live_names = in_background(&self.env, snapshot.live_names());
+            let live_names = live_names.await.map_err(failed)?;
+            let is_replaced = |number: &usize| !live_names.contains(&files[*number].name);
+            let number = missing.remove(missing.iter().position(is_replaced).unwrap_or(0));
+            let file = &files[number];
+            let (fs, dir) = snapshot.location();
             let source = fs.open(&dir.join(&file.name), OpenMode::Read);
             let source = source.map_err(|error| failed(error.into()))?;
-            let mut offset = have;
+            let mut offset = have[number];
             while offset < file.bytes {
                 let max_bytes = self.options.chunk_bytes.clamp(1, MAX_CHUNK_BYTES) as u64;
                 let bytes = self.read(&source, offset, max_bytes.min(file.bytes - offset));
@@ -306,18 +319,21 @@ impl Sender {
                 });
                 let request = chunk.encode().into();
                 let timeout = self.options.timeout;
-                in_flight.push_back(self.transport.call(to, Class::Bulk, request, timeout));
+                in_flight.push_back(SentChunk {
+                    answer: self.transport.call(to, Class::Bulk, request, timeout),
+                    completes: (next == file.bytes).then_some(&file.name),
+                });
                 offset = next;
                 if in_flight.len() >= self.options.in_flight.max(1)
                     && let Some(oldest) = in_flight.pop_front()
-                    && !is_accepted(to, oldest.await)?
+                    && !oldest.is_accepted(to, snapshot).await?
                 {
                     return Ok(Sent::OfferAgain);
                 }
             }
         }
-        for call in in_flight {
-            if !is_accepted(to, call.await)? {
+        for chunk in in_flight {
+            if !chunk.is_accepted(to, snapshot).await? {
                 return Ok(Sent::OfferAgain);
             }
         }
@@ -351,17 +367,32 @@ fn refused(to: &Peer, answer: Response) -> TransportError {
     TransportError::Unreachable(format!("node {} refuses the snapshot: {reason}", to.id))
 }
 
-/// Whether the receiver accepted a chunk. `Ok(false)` means that a new offer may help.
-fn is_accepted(
-    to: &Peer,
-    answer: std::result::Result<Bytes, TransportError>,
-) -> std::result::Result<bool, TransportError> {
-    match decode(to, answer) {
-        Ok(Response::ChunkWritten) => Ok(true),
-        Ok(Response::Refused(Refusal::Malformed(_))) => Ok(false),
-        Ok(other) => Err(refused(to, other)),
-        Err(TransportError::Unreachable(detail)) => Err(TransportError::Unreachable(detail)),
-        Err(TransportError::Timeout | TransportError::Lost(_)) => Ok(false),
+/// A chunk that awaits its answer.
+struct SentChunk<'f> {
+    answer: BoxFuture<'static, std::result::Result<Bytes, TransportError>>,
+    /// The name of the file, if this is its last chunk.
+    completes: Option<&'f String>,
+}
+
+impl SentChunk<'_> {
+    /// Whether the receiver accepted the chunk. `Ok(false)` means that a new offer may help. Releases a complete file.
+    async fn is_accepted(
+        self,
+        to: &Peer,
+        snapshot: &mut Snapshot,
+    ) -> std::result::Result<bool, TransportError> {
+        match decode(to, self.answer.await) {
+            Ok(Response::ChunkWritten) => {
+                if let Some(name) = self.completes {
+                    snapshot.release(name);
+                }
+                Ok(true)
+            }
+            Ok(Response::Refused(Refusal::Malformed(_))) => Ok(false),
+            Ok(other) => Err(refused(to, other)),
+            Err(TransportError::Unreachable(detail)) => Err(TransportError::Unreachable(detail)),
+            Err(TransportError::Timeout | TransportError::Lost(_)) => Ok(false),
+        }
     }
 }
 

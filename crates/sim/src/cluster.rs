@@ -102,6 +102,8 @@ pub struct Settings {
     pub comparison_interval: Duration,
     /// Bytes per second that such a comparison reads.
     pub comparison_rate: u64,
+    /// Bytes per second at which a snapshot is sent.
+    pub transfer_rate: u64,
     /// The limits on requests.
     pub limits: Limits,
 }
@@ -127,6 +129,7 @@ impl Default for Settings {
             changefeed_bytes: 0,
             comparison_interval: Duration::ZERO,
             comparison_rate: 32 << 10,
+            transfer_rate: TransferOptions::default().bytes_per_second,
             limits: Limits::default(),
         }
     }
@@ -342,6 +345,7 @@ impl Cluster {
             comparison_rate: settings.comparison_rate,
             transfer: TransferOptions {
                 chunk_bytes: 4 << 10,
+                bytes_per_second: settings.transfer_rate,
                 timeout: Duration::from_millis(300),
                 ..TransferOptions::default()
             },

@@ -65,6 +65,7 @@ pub(crate) fn schedule(core: &Arc<Core>) {
     while work.compactions < max_compactions(core, is_behind, &work)
         && work.compaction_paused == 0
         && !work.compaction.must_rest()
+        && !room::awaits_lent_files(core)
     {
         let Some(job) = run::pick(core, work.flushes > 0) else {
             break;

@@ -21,6 +21,10 @@
 //! flushed. Memtables and files are at most a 32nd of the space that the store can use, so the reserve is small on a
 //! small disk too.
 //!
+//! A cluster node sends checkpoints to other nodes. The files that compactions replace meanwhile are *lent*: they stay
+//! on the disk until they are delivered. They count as a reservation, as if their compaction were still running. While
+//! space is tight, the next compaction waits for them, because it would only turn the writers' space into lent files.
+//!
 //! # Example
 //!
 //! ```text
@@ -46,6 +50,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use firn_io::fs::Space;
 use parking_lot::Mutex;
 
+use crate::base::filenames::{self, FileKind};
 use crate::base::key::NamespaceId;
 use crate::compaction::pick::room::Room;
 use crate::core::ballast::{COPIES, NAMESPACE_OVERHEAD_BYTES};
@@ -116,8 +121,9 @@ impl Reservation {
 struct Measurement {
     /// The free bytes that the file system reports, once the ballast is resized.
     available_bytes: u64,
-    /// The free bytes, if there were no ballast and the running compactions had written nothing.
+    /// The free bytes, if there were no ballast, no lent files, and the running compactions had written nothing.
     free_bytes: u64,
+    lent_bytes: u64,
     /// The part of them that is not promised.
     spare_bytes: u64,
     /// The total size of all batches up to that instant.
@@ -136,6 +142,7 @@ impl Measurement {
     const UNLIMITED: Self = Self {
         available_bytes: 0,
         free_bytes: u64::MAX / COPIES,
+        lent_bytes: 0,
         spare_bytes: u64::MAX / COPIES,
         written_bytes: 0,
         max_file_bytes: u64::MAX,
@@ -172,6 +179,8 @@ pub(crate) struct Balance {
     deletable_bytes: u64,
     /// Whether less than the step is left, because another program has taken it or writes could not be refused.
     pub(crate) is_overdrawn: bool,
+    /// Whether the next compaction should wait until lent files have been removed.
+    pub(crate) awaits_lent_files: bool,
     /// Whether a compaction may have to be smaller than the picker would like.
     pub(crate) limits_compactions: bool,
     pub(crate) room: Room,
@@ -187,9 +196,8 @@ impl Balance {
 impl Ledger {
     fn reserved_bytes(&self) -> u64 {
         let reservations = self.reservations.iter();
-        reservations
-            .map(|it| it.bytes.load(Ordering::Relaxed))
-            .sum()
+        let outputs = reservations.map(|it| it.bytes.load(Ordering::Relaxed));
+        outputs.sum::<u64>() + self.last.lent_bytes
     }
 
     /// The output of the smallest compaction that makes progress in any tree, with the files that exist.
@@ -222,6 +230,7 @@ impl Ledger {
         // A large compaction leaves half of the room to the writers.
         let left_bytes = spare_bytes.saturating_sub(reserved_bytes);
         let room_bytes = (left_bytes / 2).max(step_bytes).min(left_bytes);
+        let is_tight = writable_bytes < self.wanted_bytes.max(reserve_bytes / COPIES);
         Balance {
             writable_bytes,
             margin_bytes: last.file_bytes / SMALL_SHARE,
@@ -232,10 +241,11 @@ impl Ledger {
                 beyond(step_bytes)
             },
             is_overdrawn: spare_bytes < self.needed_bytes(),
+            awaits_lent_files: is_tight && last.lent_bytes > 0,
             limits_compactions: room_bytes < self.file_bytes,
             room: Room {
                 bytes: room_bytes,
-                is_tight: writable_bytes < self.wanted_bytes.max(reserve_bytes / COPIES),
+                is_tight,
                 trusts_estimates: Some(last.free_bytes) > self.failed_with_bytes,
             },
         }
@@ -382,6 +392,36 @@ impl Core {
         space.filter(|space| space.total > 0)
     }
 
+    /// The size of the files that only checkpoints for other nodes still have. Blocks.
+    fn lent_bytes(&self) -> u64 {
+        let Some(external) = &self.external else {
+            return 0;
+        };
+        let mut sizes = BTreeMap::new();
+        external.checkpoints.lock().retain(|dir| {
+            // The owner has removed a checkpoint that cannot be listed.
+            let Ok(entries) = self.env.fs.list(dir) else {
+                return false;
+            };
+            sizes.extend(entries.into_iter().map(|entry| (entry.name, entry.len)));
+            true
+        });
+        sizes.retain(|name, _| {
+            let kind = filenames::parse(name);
+            matches!(kind, Some(FileKind::Sstable(_) | FileKind::Blob(_)))
+        });
+        if sizes.is_empty() {
+            return 0;
+        }
+        let Ok(own) = self.env.fs.list(&self.dir) else {
+            return 0;
+        };
+        for entry in own {
+            sizes.remove(&entry.name);
+        }
+        sizes.values().sum()
+    }
+
     /// The target size of an SSTable on this disk.
     pub(crate) fn sstable_bytes(&self) -> u64 {
         self.space.limit_size(self.settings.sstable_bytes)
@@ -448,13 +488,17 @@ impl Core {
         let outputs = running.iter().map(|it| &it.written_bytes);
         let output_bytes: u64 = outputs.map(|bytes| bytes.load(Ordering::Relaxed)).sum();
         let space = self.disk_space();
+        // List these after the disk. A file that is removed in between then counts never, and not twice.
+        let lent_bytes = self.lent_bytes();
         let held_bytes = *ballast_bytes.get_or_insert_with(|| self.read_ballast_bytes());
 
         let mut ledger = self.space.ledger.lock();
         let is_ended = |it: &Arc<Reservation>| ended.iter().any(|other| Arc::ptr_eq(it, other));
         ledger.reservations.retain(|it| !is_ended(it));
         ledger.last = space.map_or(Measurement::UNLIMITED, |space| {
-            let free_bytes = space.available.saturating_add(held_bytes + output_bytes);
+            let free_bytes = space
+                .available
+                .saturating_add(held_bytes + output_bytes + lent_bytes);
             let free_bytes = free_bytes.min(Measurement::UNLIMITED.spare_bytes);
             let usable_bytes = free_bytes + ledger.file_bytes;
             let max_file_bytes = (usable_bytes / MIN_FILES).max(MIN_FILE_BYTES);
@@ -468,6 +512,7 @@ impl Core {
             Measurement {
                 available_bytes: space.available,
                 free_bytes,
+                lent_bytes,
                 spare_bytes: free_bytes.saturating_sub(memtables_bytes + log_bytes),
                 written_bytes,
                 max_file_bytes,

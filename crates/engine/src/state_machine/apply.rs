@@ -651,6 +651,8 @@ impl Applier {
     /// the checkpoint ends at the newest cut instead: an extra cut would be at a different entry than those of other
     /// replicas.
     ///
+    /// The owner must remove the checkpoint's files soon. While space is tight, compactions wait for that.
+    ///
     /// [`Db::checkpoint`]: crate::Db::checkpoint
     pub fn checkpoint(
         &self,
@@ -660,6 +662,7 @@ impl Applier {
         self.core.check_open()?;
         let is_cut = after.is_some() && self.external()?.cut_at() > after;
         let position = checkpoint(&self.core, dir, !is_cut)?.unwrap_or_default();
+        self.external()?.checkpoints.lock().push(dir.to_owned());
         let state = position.applied_state.as_deref();
         let owner = state
             .and_then(AppliedState::decode)

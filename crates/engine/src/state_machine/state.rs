@@ -8,7 +8,7 @@
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -190,6 +190,8 @@ pub struct External {
     has_failed: AtomicBool,
     /// What the log needs of the disk, for which the account leaves room.
     pub(crate) log_space: Mutex<LogSpace>,
+    /// The directories of the checkpoints that the log's owner has not removed yet.
+    pub(crate) checkpoints: Mutex<Vec<PathBuf>>,
 }
 
 impl External {
@@ -244,6 +246,7 @@ impl External {
             deadlines: Mutex::default(),
             has_failed: AtomicBool::new(false),
             log_space: Mutex::default(),
+            checkpoints: Mutex::default(),
         })
     }
 

@@ -91,7 +91,7 @@ impl Inner {
 
     /// How long a write may wait in the queue before it is refused. At least half of the request timeout is left for
     /// committing it.
-    fn max_queue_time(&self) -> Duration {
+    pub(super) fn max_queue_time(&self) -> Duration {
         let options = &self.options;
         // Allow at least an election timeout, because writes are briefly queued even without overload.
         let wanted = options.write_delay.max(options.timing.election_max);

@@ -15,6 +15,9 @@
 //! A node that has no room for puts, but is still compacting or purging, reports the limit [`MAKING_ROOM`]. While that
 //! is the cluster's limit, writes wait in the leader's queue, as they do on a single server.
 //!
+//! A follower that is catching up holds space on the leader: the log that it needs, and the files of its snapshot. It
+//! may slow writers down, but not get them refused. Before that, the leader ends the transfer, and begins a newer one.
+//!
 //! Between two polls the leader admits writes for only a fraction of the free space, and then waits for the next poll.
 //! Other processes can still fill the disk faster. On a full disk the log therefore accepts only what fits in its
 //! existing segments, less a reserve for votes. A follower that has no space rejects the entries, and the leader
@@ -36,6 +39,7 @@ use crate::node::monitoring::DISK_SPACE;
 use crate::node::writes::PendingWrite;
 use crate::node::{Inner, Leader, MAINTENANCE_INTERVAL};
 use crate::planted::{self, Bug};
+use crate::raft::snapshot_transfers::SnapshotTransfers;
 use crate::replicator::{Role, Status};
 use crate::transport::{Class, Peer};
 use crate::types::NodeId;
@@ -66,7 +70,7 @@ pub(super) struct DiskSpace {
     reserved_log_bytes: Arc<AtomicU64>,
     /// The log's count of out-of-space errors at the last poll.
     shortages: AtomicU64,
-    /// Whether space was tight at the last maintenance, and nothing of the log could be purged.
+    /// Whether space was tight at the last maintenance, and the log had nothing left to give back.
     pub(super) is_log_pinned: AtomicBool,
     /// Used only by [`Bug::StuckDiskFull`].
     was_full: AtomicBool,
@@ -95,6 +99,11 @@ impl DiskSpace {
     /// Whether the cluster has no space for any write.
     pub(super) fn is_full(&self) -> bool {
         self.cluster_limit.get() == 0
+    }
+
+    /// Whether this node has no space for puts, for now or for good.
+    pub(super) fn is_at_limit(&self) -> bool {
+        self.local_limit.get() <= MAKING_ROOM
     }
 
     /// Whether the last report of another voter to this leader was that its disk is full.
@@ -182,6 +191,20 @@ impl Inner {
         self.record_run(DISK_SPACE, &polled);
         // If free space cannot be determined, assume that the disk is not full.
         polled.unwrap_or(false)
+    }
+
+    /// The index that a snapshot must reach to be sent. `before` is the last result.
+    fn min_snapshot_index(&self, before: u64) -> u64 {
+        let local_limit = self.disk_space.local_limit.get();
+        if local_limit == 0 || !self.machine.is_out_of_space() {
+            return 0;
+        }
+        if local_limit == MAKING_ROOM && self.longest_queue_time() > self.max_queue_time() / 2 {
+            return u64::MAX;
+        }
+        // The next snapshot must not hold the same log again. No snapshot is taken for a single entry.
+        let applied = self.machine.applied().map_or(0, |id| id.index);
+        before.min(applied.saturating_sub(1))
     }
 
     /// Whether another node has answered this leader recently.
@@ -272,7 +295,12 @@ impl Inner {
     }
 
     /// Recomputes the cluster's write limit on the leader. Returns the node to transfer leadership to, if any.
-    fn update_write_limit(&self, status: &Status, is_full: bool) -> Option<NodeId> {
+    fn update_write_limit(
+        &self,
+        status: &Status,
+        is_full: bool,
+        is_sending: bool,
+    ) -> Option<NodeId> {
         let voter_limits = self.disk_space.voter_limits.lock();
         let limit_of = |id: &NodeId| {
             if *id == self.id {
@@ -290,7 +318,15 @@ impl Inner {
         let majority = majority.unwrap_or(u64::MAX);
         // New entries would block in the leader's own log, even if the followers accepted them.
         let is_stuck = is_full && self.log.is_out_of_space();
-        let max_bytes = if is_stuck { 0 } else { majority };
+        // A handover would end the transfer of a snapshot, so wait for room instead of filling up.
+        let must_wait = is_sending && self.disk_space.local_limit.get() == MAKING_ROOM;
+        let max_bytes = if is_stuck {
+            0
+        } else if must_wait {
+            majority.min(MAKING_ROOM)
+        } else {
+            majority
+        };
         self.disk_space.cluster_limit.set(max_bytes);
         self.disk_space.write_budget.set(max_bytes);
         self.disk_space.limit_updated.notify_waiters();
@@ -372,17 +408,19 @@ impl Inner {
 }
 
 /// Task that monitors disk space while the node runs.
-pub(super) async fn monitor_disk_space(inner: Arc<Inner>) {
+pub(super) async fn monitor_disk_space(inner: Arc<Inner>, transfers: Arc<SnapshotTransfers>) {
     let mut last_transfer: Option<Instant> = None;
     while !inner.is_closed.load(Ordering::Acquire) {
         sleep(POLL_INTERVAL).await;
         let is_full = inner.poll_disk().await;
+        transfers.set_min_index(inner.min_snapshot_index(transfers.min_index()));
         let status = inner.status();
         if status.role != Role::Leader {
             continue;
         }
         inner.query_limits(&status).await;
-        let Some(to) = inner.update_write_limit(&inner.status(), is_full) else {
+        let is_sending = !transfers.all().is_empty();
+        let Some(to) = inner.update_write_limit(&inner.status(), is_full, is_sending) else {
             continue;
         };
         if last_transfer.is_none_or(|at| at.elapsed() >= MAINTENANCE_INTERVAL) {

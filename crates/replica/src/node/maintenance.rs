@@ -195,7 +195,9 @@ pub(super) async fn run_maintenance(
             inner.log.release_spares();
         }
         let shortens = is_idle_round && retention.idle_snapshot_due(&log, snapshot);
-        if has_grown && (retention.snapshot_due(&log) || is_full || shortens) {
+        // During a transfer, a flush would free nothing of the log.
+        let makes_room = is_full && rounds_without_transfer > 0;
+        if has_grown && (retention.snapshot_due(&log) || makes_room || shortens) {
             let _ = inner.trigger_snapshot().await;
         }
         let purged = inner.log.bounds().0.map_or(0, |id| id.index);
@@ -209,10 +211,11 @@ pub(super) async fn run_maintenance(
         };
         let mut progress = status.progress;
         if is_full {
-            // Neither a learner nor an absent voter may keep a full disk from recovering.
-            progress.retain(|id, _| {
-                status.membership.is_voter(*id) && !snapshot_transfers.is_silent(*id)
-            });
+            progress.retain(|id, _| !snapshot_transfers.is_silent(*id));
+        }
+        if inner.disk_space.is_at_limit() {
+            // A learner may not keep a full disk from recovering.
+            progress.retain(|id, _| status.membership.is_voter(*id));
         }
         let needed_after = retention.needed_after(&progress, &snapshot_transfers.all(), purged);
         let retention_boundary = |bytes, after| inner.log.retention_boundary(bytes, after);
@@ -224,7 +227,8 @@ pub(super) async fn run_maintenance(
         let must_purge = is_full || retention.is_beyond_hard_limit(&log);
         let given_up = if must_purge { upto } else { 0 };
         learners.update(status.membership.learners().collect(), given_up);
-        let is_log_pinned = is_full && !has_grown && upto <= purged;
+        // What a follower holds back comes free soon: it either catches up or is given up.
+        let is_log_pinned = is_full && !has_grown && snapshot <= purged;
         let disk_space = &inner.disk_space;
         disk_space
             .is_log_pinned

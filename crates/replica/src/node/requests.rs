@@ -10,7 +10,6 @@ use openraft::raft::{
 use openraft_rt::WatchReceiver;
 
 use crate::error::{Error, Result};
-use crate::machine::Snapshot;
 use crate::message::{
     AppendRequest, AppendResponse, Refusal, Request, Response, TransferRequest, TransferResponse,
 };
@@ -20,6 +19,7 @@ use crate::raft::config::{self, RaftLogId, log_id, raft_log_id, raft_vote, vote}
 use crate::raft::errors::refusal;
 use crate::raft::machine::raft_snapshot;
 use crate::raft::rt::LocalInstant;
+use crate::snapshot::Snapshot;
 use crate::transfer::Declined;
 use crate::transport::{Class, Peer, TransportError};
 use crate::types::{Entry, Vote};

@@ -212,7 +212,7 @@ impl Node {
         );
         inner.spawn_task(
             MAINTENANCE,
-            run_maintenance(Arc::clone(inner), snapshot_transfers, learners),
+            run_maintenance(Arc::clone(inner), Arc::clone(&snapshot_transfers), learners),
         );
         inner.spawn_task(
             CONSENSUS,
@@ -228,7 +228,7 @@ impl Node {
         inner.spawn_task(CONSENSUS, monitor_disk_health(Arc::clone(inner)));
         inner.spawn_task(
             DISK_SPACE,
-            disk_space::monitor_disk_space(Arc::clone(inner)),
+            disk_space::monitor_disk_space(Arc::clone(inner), snapshot_transfers),
         );
         inner.spawn_task(CONSENSUS, compare_with_voters(Arc::clone(inner)));
         inner.spawn_task(MAINTENANCE, compare_replicas(Arc::clone(inner)));

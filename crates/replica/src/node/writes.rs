@@ -266,6 +266,13 @@ impl Inner {
         self.take_writes_up_to(MAX_BATCH_BYTES)
     }
 
+    /// How long the oldest queued write has waited.
+    pub(super) fn longest_queue_time(&self) -> Duration {
+        let queue = self.writes.queue.items.lock();
+        let queued_at = queue.iter().map(|pending| pending.queued_at).min();
+        queued_at.map_or(Duration::ZERO, |at| self.monotonic().saturating_sub(at))
+    }
+
     /// Dequeues the writes that were queued more than `age` ago.
     pub(super) fn take_writes_older_than(&self, age: Duration) -> Vec<PendingWrite> {
         let limit = self.monotonic().saturating_sub(age);

@@ -11,7 +11,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use crate::command;
-use crate::machine::{Snapshot, StateMachine};
+use crate::machine::StateMachine;
 use crate::message::SnapshotMeta;
 use crate::outcome::Outcome;
 use crate::raft::config::{
@@ -19,6 +19,7 @@ use crate::raft::config::{
     entry, raft_log_id, raft_membership,
 };
 use crate::raft::log::{RaftLog, io_error};
+use crate::snapshot::Snapshot;
 use crate::types::{Entry, Payload};
 
 pub(crate) type RaftSnapshot =

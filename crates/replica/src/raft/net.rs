@@ -29,7 +29,7 @@ use tokio::time::{Sleep, sleep};
 
 use crate::command;
 use crate::error::Error;
-use crate::machine::{DAMAGED_SNAPSHOT, Snapshot, StateMachine};
+use crate::machine::{DAMAGED_SNAPSHOT, StateMachine};
 use crate::message::{
     AppendRequest, AppendResponse, Request, Response, TransferRequest, TransferResponse,
     VoteRequest,
@@ -42,6 +42,7 @@ use crate::raft::learners::{InFlightBytes, Learners};
 use crate::raft::lease::LeaseDemand;
 use crate::raft::machine::RaftSnapshot;
 use crate::raft::snapshot_transfers::{SnapshotTransfers, TransferFailure};
+use crate::snapshot::Snapshot;
 use crate::transfer::{NO_SPACE, Sender, TransferOptions};
 use crate::transport::{Class, Peer, Transport, TransportError};
 use crate::types::{Member, NodeId};
@@ -313,13 +314,19 @@ impl RaftPeer {
         Ok(())
     }
 
-    /// Resolves once the peer is silent and this node is short of disk space.
-    async fn until_snapshot_is_a_burden(&self) -> TransportError {
+    /// Resolves once the space that the snapshot up to `last` holds is needed more than its transfer.
+    async fn until_snapshot_is_a_burden(&self, last: u64) -> TransportError {
         let transfers = &self.snapshot_transfers;
-        while !(transfers.is_silent(self.peer.id) && self.machine.is_out_of_space()) {
-            transfers.missed_heartbeat().await;
-        }
-        TransportError::Unreachable("it misses its heartbeats".to_owned())
+        let reason = loop {
+            if last < transfers.min_index() {
+                break "writers need the disk space that the snapshot holds";
+            }
+            if transfers.is_silent(self.peer.id) && self.machine.is_out_of_space() {
+                break "it misses its heartbeats";
+            }
+            transfers.bad_news().await;
+        };
+        TransportError::Unreachable(reason.to_owned())
     }
 
     fn append(
@@ -639,19 +646,19 @@ impl RaftNetworkV2<Types> for RaftPeer {
             let local_snapshot = self.machine.snapshot_with(wanted).await.map_err(failed)?;
             self.transport
                 .raise_min_version(self.machine.format_version());
-            let sent = sender.send(self.peer.clone(), vote(&leader), local_snapshot.clone());
+            let sent = sender.send(self.peer.clone(), vote(&leader), local_snapshot);
             let sent = sent.await;
             if let Err(error) = &sent
                 && error.to_string().contains(DAMAGED_SNAPSHOT)
             {
-                self.machine.fail_if_damaged(local_snapshot).await;
+                self.machine.fail_if_damaged().await;
             }
             sent
         };
         let sent = async {
             tokio::select! {
                 biased;
-                error = self.until_snapshot_is_a_burden() => Err(error),
+                error = self.until_snapshot_is_a_burden(last) => Err(error),
                 sent = sent => sent,
             }
         };

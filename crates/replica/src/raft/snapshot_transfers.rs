@@ -1,7 +1,7 @@
 //! The state of a leader's outgoing snapshot transfers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -19,7 +19,9 @@ pub(crate) struct SnapshotTransfers {
     is_compacting: AtomicBool,
     /// The nodes that did not answer their last heartbeat.
     silent: Mutex<BTreeSet<NodeId>>,
-    missed_heartbeat: Notify,
+    /// No snapshot that ends before this index may be sent, because writers need the space that it holds.
+    min_index: AtomicU64,
+    bad_news: Notify,
 }
 
 /// Why the last snapshot transfer to a node failed.
@@ -42,7 +44,7 @@ impl SnapshotTransfers {
             self.silent.lock().remove(&to);
         } else {
             self.silent.lock().insert(to);
-            self.missed_heartbeat.notify_waiters();
+            self.bad_news.notify_waiters();
         }
     }
 
@@ -51,9 +53,20 @@ impl SnapshotTransfers {
         self.silent.lock().contains(&node)
     }
 
-    /// Waits until any node misses a heartbeat.
-    pub(super) async fn missed_heartbeat(&self) {
-        self.missed_heartbeat.notified().await;
+    /// Ends the transfers of snapshots that end before `index`, and admits no others of them.
+    pub(crate) fn set_min_index(&self, index: u64) {
+        if self.min_index.swap(index, Ordering::Relaxed) < index {
+            self.bad_news.notify_waiters();
+        }
+    }
+
+    pub(crate) fn min_index(&self) -> u64 {
+        self.min_index.load(Ordering::Relaxed)
+    }
+
+    /// Waits until any node misses a heartbeat, or the minimum index rises.
+    pub(super) async fn bad_news(&self) {
+        self.bad_news.notified().await;
     }
 
     /// Whether a node waits for a smaller snapshot.

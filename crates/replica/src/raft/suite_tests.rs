@@ -19,12 +19,13 @@ use openraft::{OptionalSend, RaftSnapshotBuilder, StorageError};
 
 use crate::data_dir::DataDir;
 use crate::log_store::{LogStore, LogStoreOptions};
-use crate::machine::{LogLink, Snapshot, StateMachine};
+use crate::machine::{LogLink, StateMachine};
 use crate::raft::config::{RaftLogId, RaftSnapshotMeta, RaftStoredMembership, Types};
 use crate::raft::config::{entry, raft_entry};
 use crate::raft::election_backoff::ElectionBackoff;
 use crate::raft::log::{RaftLog, io_error};
 use crate::raft::machine::{RaftMachine, RaftSnapshot, raft_snapshot};
+use crate::snapshot::Snapshot;
 use crate::types::{Entry, LogId, Payload};
 
 struct Builder;

@@ -72,6 +72,14 @@ fn is_log_shrinking(core: &Core) -> bool {
     external.is_some_and(|owner| owner.log_space.lock().is_shrinking)
 }
 
+/// Whether the next compaction waits for the space of [lent files](crate::core::space). On a full disk it does not,
+/// because it then takes nothing from writers.
+pub(super) fn awaits_lent_files(core: &Core) -> bool {
+    core.space.is_tight()
+        && !core.disk_full.load(Ordering::Acquire)
+        && core.balance().awaits_lent_files
+}
+
 /// Has room made for a writer that waits with a batch of `bytes`.
 pub(crate) fn request_for_writer(core: &Arc<Core>, work: &mut WorkState, bytes: u64) {
     core.space.want(bytes);
@@ -162,7 +170,7 @@ pub(super) fn settle(core: &Arc<Core>) {
     work.room.flushed_at = None;
     work.room.exhausted_at = Some(core.written_bytes());
     drop(work);
-    if balance.is_at_limit() && !is_log_shrinking(core) {
+    if balance.is_at_limit() && !balance.awaits_lent_files && !is_log_shrinking(core) {
         declare_full(core, "no more space can be freed");
     }
     core.work_done.notify_all();

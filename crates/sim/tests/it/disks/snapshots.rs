@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use firn_replica::message::{Request, Response, VoteRequest};
 use firn_replica::types::Vote;
 use firn_replica::{LogId, Node, NodeId, Replicator, Write, adopt};
 use firn_sim::cluster::{Cluster, ROOT, Settings, member, put};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::scenarios::{booted_with, follower_of, simulate};
 
@@ -174,6 +175,62 @@ fn a_leader_makes_no_snapshot_for_an_absent_follower() {
             assert!(!files.iter().any(|path| path.starts_with(&snapshots)));
             sleep(STEP).await;
         }
+    });
+}
+
+/// Overwrites more than half of each disk without a pause, while a follower needs a snapshot. No write may fail.
+/// Returns whether the follower has caught up with those writes in `seconds` of simulated time.
+async fn catches_up_beside_a_writer(transfer_rate: u64, seconds: u64) -> bool {
+    const DISK_BYTES: u64 = 48 << 20;
+    const LIVE_KEYS: u32 = 280;
+    const LARGE_VALUE_BYTES: usize = 100_000;
+    let settings = Settings {
+        memtable_bytes: 4 << 20,
+        segment_bytes: 1 << 20,
+        log_bytes: 256 << 20,
+        request_timeout: Duration::from_secs(20),
+        compare_every: u64::MAX,
+        transfer_rate,
+        ..Settings::default()
+    };
+    let (mut cluster, leader) = booted_with(9, 3, settings).await;
+    for machine in cluster.machines.values() {
+        machine.disk.set_capacity(DISK_BYTES);
+        machine.work_ms.store(10, Ordering::Relaxed);
+    }
+    let follower = follower_of(&cluster, leader);
+    cluster.kill(follower, None);
+    let node = cluster.node(leader);
+    for key in 0..LIVE_KEYS {
+        let write = random_put(&mut cluster.rng, key, LARGE_VALUE_BYTES);
+        node.propose(write).await.unwrap();
+    }
+    cluster.start(follower).await.unwrap();
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(seconds) {
+        let applied = node.status().applied;
+        let key = cluster.rng.index(LIVE_KEYS as usize) as u32;
+        let write = random_put(&mut cluster.rng, key, LARGE_VALUE_BYTES);
+        node.propose(write).await.unwrap();
+        if cluster.node(follower).status().applied >= applied {
+            return true;
+        }
+    }
+    false
+}
+
+/// The files of a snapshot stay on the leader's disk, although compactions replace them.
+#[test]
+fn a_follower_catches_up_while_the_leader_is_short_of_space() {
+    simulate(async {
+        assert!(catches_up_beside_a_writer(1 << 20, 150).await);
+    });
+}
+
+#[test]
+fn a_hopeless_transfer_makes_no_write_fail() {
+    simulate(async {
+        assert!(!catches_up_beside_a_writer(1 << 10, 60).await);
     });
 }
 
