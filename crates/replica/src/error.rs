@@ -55,7 +55,7 @@ impl fmt::Display for Error {
             Self::NotLeader { leader: None } => f.write_str("no leader is known"),
             Self::NoQuorum => f.write_str("no quorum responded in time; nothing was written"),
             Self::Unknown(detail) => write!(f, "the outcome of the write is unknown: {detail}"),
-            Self::Overloaded => f.write_str("the cluster cannot store writes as fast as they arrive; nothing was written"),
+            Self::Overloaded => f.write_str("the cluster cannot store writes this fast; nothing was written"),
             Self::Delayed => {
                 f.write_str("a transaction has priority on the keys; nothing was written")
             }

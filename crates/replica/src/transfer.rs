@@ -16,8 +16,8 @@
 //! MiB. Four are in flight at a time, at up to 64 MiB per second. A voter on whose disk the snapshot fits only in place
 //! of the old state first discards that (see `node::discard`).
 //!
-//! Files that a compaction has replaced meanwhile are sent first, because the sender gets their space back once they are
-//! delivered. So a sender that is short of space can go on compacting, and taking writes, at the pace of the transfer.
+//! Files that a compaction has replaced meanwhile are sent first, because the sender gets their space back once they
+//! arrive. So a sender that is short of space can go on compacting, and taking writes, at the pace of the transfer.
 //!
 //! Every step is idempotent. After a lost message the sender repeats the offer to learn what is missing.
 //!
