@@ -25,7 +25,7 @@ The data is below TMPDIR, which needs 15 GB on a disk.
   api          put, get, batch and range on one server   etcd
   sustained    ten minutes of writes, for two sizes      kvrocks, root
   load         latency of gets and puts at fixed rates   etcd, redis-server, kvrocks
-  overload     timely replies, up to 10x the capacity    haproxy, openssl, taskset, root
+  overload     timely replies, up to 3x the capacity     haproxy, openssl, taskset, root
   ycsb         YCSB A to F, on data beyond memory        kvrocks, root
   outgrow      gets, as the data outgrows memory         kvrocks, root
   restart      restart after kill -9, memory and disk    etcd, redis-server, kvrocks

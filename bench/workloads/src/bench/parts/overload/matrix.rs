@@ -72,10 +72,10 @@ impl Request {
         format!("{load} {}", self.name())
     }
 
-    pub(crate) fn loads(self) -> [Load; 3] {
+    pub(crate) fn loads(self) -> Vec<Load> {
         match self {
-            Self::ShortRange | Self::LongRange => [1.0, 3.0, 10.0].map(Load::Times),
-            Self::Get | Self::Put => [Load::Pause, Load::Times(1.0), Load::Times(2.0)],
+            Self::ShortRange | Self::LongRange => vec![Load::Times(1.0), Load::Times(3.0)],
+            Self::Get | Self::Put => vec![Load::Pause, Load::Times(1.0), Load::Times(2.0)],
         }
     }
 

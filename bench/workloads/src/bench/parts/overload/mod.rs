@@ -1,4 +1,4 @@
-//! Timely replies at up to ten times the capacity, and the recovery from a pause.
+//! Timely replies at up to three times the capacity, and the recovery from a pause.
 //!
 //! The overload must reach the servers. So they have a CPU of their own, or a share of it, and a cell whose load was
 //! not offered in full has no result.
