@@ -5,6 +5,8 @@
 //!
 //! * Each node's engine computes the rate that it can sustain. The leader proposes no faster than its own engine and
 //!   those of a quorum allow, in entries that are small enough to keep the flow even.
+//! * It also slows down for a single voter that is making room on its disk. Otherwise the log would take the space that
+//!   this node needs to compact, and it would fall behind until it needed a snapshot.
 //! * While the leader's memtables are full, it proposes only empty entries, which advance the time for reads.
 //! * A write that has been queued for longer than [`NodeOptions::write_delay`](super::NodeOptions::write_delay) is
 //!   refused. It has not been written.
@@ -70,6 +72,10 @@ impl Inner {
         let reported = voters.iter().filter_map(|id| reports.get(id));
         let rates = reported.map(|report| Reverse(report.sustainable_rate.unwrap_or(u64::MAX)));
         let quorum_rate = majority_bound(voters.len(), rates).map(|Reverse(rate)| rate);
+        let quorum_rate = quorum_rate
+            .into_iter()
+            .chain(self.rate_for_room(reports))
+            .min();
         let stall = self.stalled_quorum(status);
         let max_wait = if stall.is_some() {
             Duration::ZERO
@@ -91,11 +97,28 @@ impl Inner {
 
     /// How long a write may wait in the queue before it is refused. At least half of the request timeout is left for
     /// committing it.
-    pub(super) fn max_queue_time(&self) -> Duration {
+    fn max_queue_time(&self) -> Duration {
         let options = &self.options;
         // Allow at least an election timeout, because writes are briefly queued even without overload.
         let wanted = options.write_delay.max(options.timing.election_max);
         wanted.min(options.request_timeout / 2)
+    }
+
+    /// Whether a queued write has used up half of its time. The leader then stops waiting for single nodes.
+    pub(super) fn is_refusal_near(&self) -> bool {
+        self.longest_queue_time() > self.max_queue_time() / 2
+    }
+
+    /// The lowest rate of the voters that are making room on their disks.
+    fn rate_for_room(&self, reports: &BTreeMap<NodeId, DiskReport>) -> Option<u64> {
+        let is_making_room = |(id, report): &(&NodeId, &DiskReport)| {
+            self.disk_space.was_reported_making_room(**id) && !report.is_sick && !report.is_stalled
+        };
+        let short = reports.iter().filter(is_making_room);
+        let rate = short
+            .filter_map(|(_, report)| report.sustainable_rate)
+            .min();
+        rate.filter(|_| !self.is_refusal_near())
     }
 
     /// The limit on writes, in bytes per second.

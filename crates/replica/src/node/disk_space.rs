@@ -111,6 +111,11 @@ impl DiskSpace {
         self.voter_limits.lock().get(&voter) == Some(&0)
     }
 
+    /// Whether its last report was that it has no space for puts until it has made room.
+    pub(super) fn was_reported_making_room(&self, voter: NodeId) -> bool {
+        self.voter_limits.lock().get(&voter) == Some(&MAKING_ROOM)
+    }
+
     /// Whether a write of `bytes` exceeds the cluster's last known limit.
     pub(super) fn is_too_large(&self, bytes: usize) -> bool {
         bytes as u64 > self.cluster_limit.get()
@@ -199,7 +204,7 @@ impl Inner {
         if local_limit == 0 || !self.machine.is_out_of_space() {
             return 0;
         }
-        if local_limit == MAKING_ROOM && self.longest_queue_time() > self.max_queue_time() / 2 {
+        if local_limit == MAKING_ROOM && self.is_refusal_near() {
             return u64::MAX;
         }
         // The next snapshot must not hold the same log again. No snapshot is taken for a single entry.

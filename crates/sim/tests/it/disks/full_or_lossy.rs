@@ -2,10 +2,12 @@
 
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_common::tasks::join_all;
+use firn_engine::{Event, EventListener};
 use firn_io::fs::fault::{Fault, OpKind, Rule};
 use firn_io::fs::{Fs, OpenMode};
 use firn_io::rng::Rng;
@@ -14,6 +16,7 @@ use firn_replica::{Error, MemberChange, Replicator, Role, Write};
 use firn_sim::cluster::{Settings, delete_range, member, put};
 use firn_sim::recovery_checks;
 use firn_testkit::size::sized;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::disks::snapshots::random_put;
@@ -216,6 +219,55 @@ fn overwrite_on_small_disks(value_bytes: usize) {
                 assert!(written.is_ok(), "round {round}: {written:?}");
             }
         }
+    });
+}
+
+/// The engine's reports of writes that have found no space.
+#[derive(Default)]
+struct FailedWrites(Mutex<Vec<String>>);
+
+impl EventListener for FailedWrites {
+    fn on_event(&self, event: &Event) {
+        let has_failed = match event {
+            Event::BackgroundError { .. } => true,
+            Event::DiskFull { detail } => detail.contains("Raft log"),
+            _ => false,
+        };
+        if has_failed {
+            self.0.lock().push(event.to_string());
+        }
+    }
+}
+
+/// A majority has ample space, so the leader must slow down for the third node.
+#[test]
+fn a_follower_with_a_smaller_disk_leaves_its_jobs_their_space() {
+    const LIVE_KEYS: usize = 200;
+    const VALUE_BYTES: usize = 100_000;
+    simulate(async {
+        let settings = Settings {
+            memtable_bytes: 4 << 20,
+            segment_bytes: 1 << 20,
+            log_bytes: 256 << 20,
+            compare_every: u64::MAX,
+            ..Settings::default()
+        };
+        let (mut cluster, leader) = booted_with(9, 3, settings).await;
+        let follower = follower_of(&cluster, leader);
+        let machine = &cluster.machines[&follower];
+        machine.disk.set_capacity(48 << 20);
+        machine.work_ms.store(100, Ordering::Relaxed);
+        let failed = Arc::new(FailedWrites::default());
+        cluster.node(follower).set_engine_listener(failed.clone());
+        let node = cluster.node(leader);
+        for _ in 0..800 {
+            let key = cluster.rng.index(LIVE_KEYS) as u32;
+            let write = random_put(&mut cluster.rng, key, VALUE_BYTES);
+            node.propose(write).await.unwrap();
+            sleep(Duration::from_millis(50)).await;
+        }
+        assert_eq!(*failed.0.lock(), Vec::<String>::new());
+        cluster.converge().await.unwrap();
     });
 }
 
