@@ -1,7 +1,7 @@
 //! Keeps the requests of a disconnected client from starting.
 //!
-//! During an outage, a request may wait for longer than its client does. The client may then write a newer value
-//! through another node, and the old request must not overwrite it.
+//! During an outage or an overload, a request may wait for longer than its client does. Its work is then wasted. The
+//! client may also write a newer value through another node, and the old request must not overwrite it.
 //!
 //! # Invariants
 //!
@@ -9,8 +9,8 @@
 //!    job, or to pass a write to the log or to another node, checks the flag and answers with a refusal. So the caller
 //!    always learns the outcome, and can publish the messages of a write that was applied.
 //! 2. **Work that follows a write is never cancelled,** such as settling a lost response. It runs [`shielded`].
-//! 3. **A slow leader is no reason to cancel.** A client that has closed only its sending half looks like one that has
-//!    left, but still expects its replies.
+//! 3. **A closed socket alone is no reason to cancel.** A client that has closed only its sending half looks like one
+//!    that has left, but still expects its replies. It must have [given up](has_given_up), or there must be an outage.
 //!
 //! The flag is local to the task of a connection. A spawned task has no flag unless it is given one. The flag also
 //! carries what request queues need to know about a request: its deadline and its [`Connection`].
@@ -18,13 +18,18 @@
 use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use firn_io::hangup::have_peers_closed;
+use firn_io::hangup::{KERNEL_TICK, LastHeard, have_peers_closed, last_heard};
 use parking_lot::Mutex;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
 
 use crate::tasks;
+
+/// A request that has waited this long shows that the server is behind. A client that closes its socket sooner may have
+/// closed only its sending half, as `nc` does, or may not care about the reply.
+pub const MIN_GIVE_UP_TIME: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
     static CURRENT: Cancellation;
@@ -44,14 +49,23 @@ pub struct Connection {
     pub socket: Option<RawFd>,
     /// Identifies the user who has last logged in. It is 0 without access control.
     pub user: u64,
-    /// The connection's next request is ordered in a queue as if it had arrived at this time.
-    pub position: Instant,
-    /// The number of the connection's requests that wait in a queue or are being served from one.
-    pub requests: u32,
-    /// Whether the connection's last queued request was refused, or was stopped because the client had left.
-    pub was_refused: bool,
-    /// Whether the connection's last queued request found its queue overloaded.
-    pub has_met_overload: bool,
+    /// Whether the client was seen to leave without its reply.
+    pub has_left: bool,
+    /// Until this time, the client cannot have given up, so the kernel need not be asked.
+    next_look: Instant,
+}
+
+/// Whether a client has waited in vain for a reply, and has then closed its connection.
+pub fn has_given_up(heard: LastHeard) -> bool {
+    let closed_after = heard
+        .since_close
+        .map(|since| heard.unanswered_for().saturating_sub(since));
+    closed_after >= Some(MIN_GIVE_UP_TIME)
+}
+
+/// Whether a new request with this timeout would come too late, if the oldest one before it has `waited` so long.
+pub fn is_behind(waited: Duration, timeout: Duration) -> bool {
+    waited > timeout.max(MIN_GIVE_UP_TIME)
 }
 
 struct State {
@@ -90,10 +104,8 @@ impl Cancellation {
         let connection = Connection {
             socket,
             user: 0,
-            position: Instant::now(),
-            requests: 0,
-            was_refused: false,
-            has_met_overload: false,
+            has_left: false,
+            next_look: Instant::now(),
         };
         Self::new(Source::Client(has_left, Mutex::new(connection)))
     }
@@ -109,6 +121,12 @@ impl Cancellation {
     #[inline]
     pub fn deadline(&self) -> Option<Instant> {
         self.deadline
+    }
+
+    /// Whether the client's deadline has passed.
+    pub fn is_overdue(&self) -> bool {
+        self.deadline
+            .is_some_and(|deadline| Instant::now() >= deadline)
     }
 
     /// The client's connection. For a write of several clients, it is that of the first.
@@ -167,6 +185,58 @@ impl Cancellation {
         }
     }
 
+    /// Sets the flag if the client has [given up](has_given_up). Returns how long it has waited for its reply, at
+    /// least. This takes a system call, except within [`MIN_GIVE_UP_TIME`] after the request of the last one.
+    pub fn cancel_if_given_up(&self) -> Duration {
+        let connection = match self.state.as_ref().map(|state| &state.source) {
+            Some(Source::Client(_, connection)) => connection,
+            Some(Source::Any(all)) => {
+                return all
+                    .iter()
+                    .map(Self::cancel_if_given_up)
+                    .max()
+                    .unwrap_or_default();
+            }
+            None => return Duration::ZERO,
+        };
+        if self.has_left_elsewhere() {
+            self.cancel();
+        }
+        let now = Instant::now();
+        if now < connection.lock().next_look {
+            return Duration::ZERO;
+        }
+        let heard = self.last_heard().unwrap_or_default();
+        connection.lock().next_look = now + MIN_GIVE_UP_TIME.saturating_sub(heard.unanswered_for());
+        if has_given_up(heard) {
+            self.record_departure();
+            self.cancel();
+        }
+        heard.unanswered_for().saturating_sub(KERNEL_TICK)
+    }
+
+    /// What the kernel knows about the client's socket. This takes a system call.
+    pub fn last_heard(&self) -> Option<LastHeard> {
+        // The socket of a cancelled request may be gone.
+        if self.is_cancelled() {
+            return None;
+        }
+        last_heard(self.connection()?.lock().socket?)
+    }
+
+    /// Whether the client is on another node, which has reported that it has given up.
+    pub fn has_left_elsewhere(&self) -> bool {
+        let connection = self.connection().map(Mutex::lock);
+        connection.is_some_and(|connection| connection.has_left && connection.socket.is_none())
+    }
+
+    /// Sets [`Connection::has_left`].
+    pub fn record_departure(&self) {
+        if let Some(connection) = self.connection() {
+            connection.lock().has_left = true;
+        }
+    }
+
     /// Whether the client has left, or has closed its sending half. Sets no flag. This takes a system call.
     pub fn has_client_left(&self) -> bool {
         self.is_cancelled()
@@ -199,6 +269,13 @@ pub fn is_cancelled() -> bool {
     CURRENT
         .try_with(Cancellation::is_cancelled)
         .unwrap_or(false)
+}
+
+/// The time until the deadline of the running request, if its client has stated one.
+#[inline]
+pub fn time_left() -> Option<Duration> {
+    let deadline = CURRENT.try_with(Cancellation::deadline).ok()??;
+    Some(deadline - Instant::now())
 }
 
 /// Runs `work` whether or not its client has left.

@@ -39,7 +39,10 @@ pub fn have_peers_closed(sockets: &[RawFd]) -> Vec<bool> {
     polled.iter().map(is_closed).collect()
 }
 
-/// How long ago a TCP socket was last active. The times are accurate to one kernel tick, at most 10 ms.
+/// The resolution of the kernel's socket timestamps.
+pub const KERNEL_TICK: Duration = Duration::from_millis(10);
+
+/// How long ago a TCP socket was last active. The times are accurate to one [`KERNEL_TICK`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastHeard {
@@ -50,6 +53,17 @@ pub struct LastHeard {
     /// The time since the peer closed the connection or shut down its sending side, or `None` if it has not. This is an
     /// underestimate if the peer has acknowledged data since then, and zero after a reset.
     pub since_close: Option<Duration>,
+}
+
+impl LastHeard {
+    /// How long ago the current request reached the socket. Zero if data was sent since, because the last data received
+    /// may then belong to a request that was already answered.
+    pub fn unanswered_for(&self) -> Duration {
+        if self.since_sent < self.since_data {
+            return Duration::ZERO;
+        }
+        self.since_data
+    }
 }
 
 /// Returns the kernel's activity times for a TCP socket. Does not block. `None` if they are not available.

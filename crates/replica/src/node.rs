@@ -96,6 +96,7 @@ use crate::types::{LogId, Member, NodeId, Vote};
 
 mod address_update;
 mod admission;
+mod backlog;
 mod comparison;
 mod contact;
 mod discard;

@@ -22,10 +22,11 @@ use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 
+use firn_common::cancellation::MIN_GIVE_UP_TIME;
 use firn_service::budget::{Allowance, Budget, MAX_STALL, UNCOUNTED_BUFFER_BYTES};
 use firn_service::error::Error;
 use firn_service::input_buffer::{ClientStream, InputBuffer};
-use firn_service::line::{Class, Slot, Stop};
+use firn_service::line::{Class, Slot, Stop, require_client};
 use firn_service::pool::has_used_slice;
 use firn_service::redis::error::fault_of;
 use firn_service::redis::read_ahead;
@@ -606,6 +607,8 @@ pub(crate) async fn serve_connection(
 async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) -> io::Result<()> {
     let budget = connection.session.store().budget().clone();
     let is_encrypted = socket.stream.is_encrypted();
+    // How long the current commands have waited in the socket.
+    let mut socket_wait = Duration::ZERO;
     loop {
         let started_at = connection.session.start_clock();
         connection.session.client.record_active(started_at);
@@ -624,7 +627,10 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     } else {
                         connection.session.caching.writes = Default::default();
                     }
-                    if (1..=UNCOUNTED_BUFFER_BYTES).contains(&connection.session.out.bytes.len()) {
+                    let reply_bytes = connection.session.out.bytes.len();
+                    let now = connection.session.store().clock().monotonic();
+                    let is_late = socket_wait + now.saturating_sub(started_at) >= MIN_GIVE_UP_TIME;
+                    if (1..=UNCOUNTED_BUFFER_BYTES).contains(&reply_bytes) && !is_late {
                         // Let other ready connections run first, so that their replies are sent together. A client
                         // process with many connections is then woken once instead of once per reply.
                         tokio::task::yield_now().await;
@@ -723,12 +729,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
             reserved = granted.map(|allowance| connection.grants.allowance = Some(allowance));
         }
         if let Err(error) = reserved.and_then(|()| connection.reserve_input()) {
-            let metrics = &connection.session.shared.telemetry;
-            let code = fault_of(&error).map_or("error", |code| code.name());
-            metrics.requests("other", code).inc();
-            connection.session.write_failure(&error);
-            socket.write(&mut connection.session).await?;
-            return socket.close().await;
+            return Box::pin(refuse(&mut connection.session, socket, error)).await;
         }
         let spare_capacity = connection.buffer.capacity() - connection.buffer.len();
         let read = loop {
@@ -754,6 +755,15 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         if read == 0 {
             return Ok(());
         }
+        // The rest of a pipeline that has begun is not refused.
+        if !connection.is_input_waiting {
+            match require_client() {
+                Ok(waited) => socket_wait = waited,
+                Err(error) => {
+                    return Box::pin(refuse(&mut connection.session, socket, error)).await;
+                }
+            }
+        }
         connection.is_input_waiting = read == spare_capacity;
         // A client that takes too long to send its command loses its memory, and must queue for it again.
         if connection.grants.memory.is_some()
@@ -772,6 +782,15 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
             Box::pin(caching::before_commands(&mut connection.session, socket)).await?;
         }
     }
+}
+
+/// Answers the input that has not run with one error, and closes the connection.
+async fn refuse(session: &mut Session, socket: &mut Socket, error: Error) -> io::Result<()> {
+    let code = fault_of(&error).map_or("error", |code| code.name());
+    session.shared.telemetry.requests("other", code).inc();
+    session.write_failure(&error);
+    socket.write(session).await?;
+    socket.close().await
 }
 
 impl Drop for Connection {

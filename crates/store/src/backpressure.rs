@@ -15,13 +15,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use firn_api::code::Code;
+use firn_common::cancellation::Cancellation;
 use firn_io::clock::Clock;
 use firn_io::work::waiting;
 use tokio::sync::{Mutex, MutexGuard};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Error, Result};
-use crate::line::{Class, Request, Stop};
+use crate::line::refusal_time;
 
 /// New writers bypass the queue once this many queued writes in a row have passed without the engine refusing one.
 const CALM_WRITES: usize = 256;
@@ -31,7 +32,7 @@ const CALM_WRITES: usize = 256;
 pub struct Backpressure {
     clock: Arc<dyn Clock>,
     /// `limits.write_delay`.
-    max_delay: Duration,
+    pub(crate) max_delay: Duration,
     /// Held by the writer at the head of the queue. Tokio's mutex is FIFO, so its waiters form the queue.
     head: Mutex<()>,
     /// The number of writers in the queue, including the one at its head.
@@ -135,7 +136,7 @@ impl Writer<'_> {
         let now = queue.clock.monotonic();
         let deadline = self.deadline.get_or_insert_with(|| {
             queue.stalls.fetch_add(1, Ordering::Relaxed);
-            let stated = Request::current(Class::named("write"), Stop::AtDeadline).max_wait();
+            let stated = refusal_time().map(|time| time - Instant::now());
             now.saturating_add(queue.max_delay.min(stated.unwrap_or(Duration::MAX)))
         });
         deadline.saturating_sub(now)
@@ -151,6 +152,7 @@ impl Writer<'_> {
     pub(crate) async fn join(&mut self) {
         let time_left = self.enter();
         self.head = timeout(time_left, self.queue.head.lock()).await.ok();
+        Cancellation::current().cancel_if_given_up();
         let waited = time_left.saturating_sub(self.time_left());
         self.queue.record_wait(waited);
     }
@@ -189,6 +191,7 @@ impl Writer<'_> {
     /// Like [`Writer::wait_in_queue`], without joining the queue. For a write that a cluster has refused.
     pub(crate) async fn wait(&mut self, error: Error) -> Result<()> {
         sleep(self.pause_after(error)?).await;
+        Cancellation::current().cancel_if_given_up();
         Ok(())
     }
 

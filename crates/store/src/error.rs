@@ -185,8 +185,8 @@ fn position(index: usize) -> u32 {
 
 /// The refusal of a request that was [cancelled](firn_common::cancellation) before it started.
 pub fn client_left() -> Error {
-    let detail = "the client closed its connection while the request waited for a leader; nothing was written. Send it \
-                  again, and keep the connection open until the reply";
+    let detail = "the client closed its connection while the request waited; nothing was written. Send it again, and \
+                  keep the connection open until the reply";
     Error::new(Code::NoLeader, detail)
 }
 

@@ -190,6 +190,13 @@ impl Db {
         log.map_or(Duration::ZERO, |log| log.stalled_for())
     }
 
+    /// See [`firn_io::wal::Log::longest_sync_wait`]. Zero if the database has no WAL of its own.
+    #[doc(hidden)]
+    pub fn longest_sync_wait(&self) -> Duration {
+        let log = self.core().log.as_ref();
+        log.map_or(Duration::ZERO, |log| log.longest_sync_wait())
+    }
+
     /// Whether flushes or compactions fail for a reason that is not confined to one file, or a damaged file has
     /// blocked them for so long that writes fail.
     #[doc(hidden)]

@@ -23,7 +23,7 @@
 //!             [versions]
 //! event    := db u8 | class u32 | name bytes | key bytes
 //! error    := code bytes | detail bytes | 6 * varint (plus 1; 0: none)
-//! unblock  := 0xfe u8 | id   (ends the wait or the retries of a request)
+//! unblock  := 0xfe u8 | id | [1 u8]   (ends the wait or the retries of a request; with 1, cancels it)
 //! message  := 0xff u8 | channel bytes | text bytes | sharded u8             (one published message)
 //! ```
 //!
@@ -81,6 +81,8 @@ use crate::table::COMMANDS;
 pub const VERSION: u8 = 2;
 const UNBLOCK: u8 = 0xfe;
 const PUBLISHED: u8 = 0xff;
+/// The last byte of an `unblock` that cancels its request.
+const CANCELS: u8 = 1;
 
 const IS_TRANSACTION: u8 = 1;
 const IS_STALE: u8 = 2;
@@ -105,12 +107,14 @@ const ANSWER_NOT_RUN: u8 = 5;
 const ANSWER_FENCED: u8 = 6;
 
 /// The kind of a message, as far as blocking commands are concerned. The first bytes of the message determine it.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub enum Header {
     /// A request that may wait for data.
     MayWait(RequestId),
     /// Ends the wait of a request.
     Unblock(RequestId),
+    /// Like `Unblock`, for a request whose client has given up. Release 0.1.5 takes it for `Unblock`.
+    Cancel(RequestId),
     /// Any other message.
     Other,
 }
@@ -119,13 +123,29 @@ pub enum Header {
 pub fn decode_header(message: &[u8]) -> Header {
     let id = |bytes| RequestId::decode(&mut Reader::new(bytes));
     let header = match message {
-        [UNBLOCK, rest @ ..] => id(rest).map(Header::Unblock),
+        [UNBLOCK, rest @ ..] => decode_unblock(rest),
         [VERSION, flags, rest @ ..] if !flags & (IS_BLOCKING | HAS_ID) == 0 => {
             id(rest).map(Header::MayWait)
         }
         _ => None,
     };
     header.unwrap_or(Header::Other)
+}
+
+fn decode_unblock(bytes: &[u8]) -> Option<Header> {
+    let mut reader = Reader::new(bytes);
+    let id = RequestId::decode(&mut reader)?;
+    if reader.rest() == [CANCELS] {
+        return Some(Header::Cancel(id));
+    }
+    Some(Header::Unblock(id))
+}
+
+/// Encodes the message that cancels a forwarded request.
+pub fn encode_cancel(id: RequestId) -> Vec<u8> {
+    let mut out = encode_unblock(id);
+    out.push(CANCELS);
+    out
 }
 
 /// Encodes the message that ends the wait of a forwarded request.

@@ -95,6 +95,17 @@ async fn a_request_round_trips() {
         ("ada", &["-get".to_owned()][..], delivery)
     );
     assert!(matches!(decode_header(&bytes), Header::MayWait(_)));
+    let waiting = id.unwrap();
+    assert!(matches!(
+        decode_header(&encode_unblock(waiting)),
+        Header::Unblock(_)
+    ));
+    assert!(matches!(
+        decode_header(&encode_cancel(waiting)),
+        Header::Cancel(_)
+    ));
+    // Release 0.1.5 reads no further than the ID.
+    assert!(encode_cancel(waiting).starts_with(&encode_unblock(waiting)));
     assert!(
         decoded_caller
             .scope("default")

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_common::BoxFuture;
-use firn_common::cancellation::Cancellation;
+use firn_common::cancellation::{Cancellation, MIN_GIVE_UP_TIME};
 use firn_engine::Db;
 use openraft::errors::ClientWriteError;
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use crate::command::{self, CommandBuilder, Write};
 use crate::error::{Error, Result};
 use crate::message::{Refusal, Request, Response};
 use crate::node::admission::Admission;
+use crate::node::backlog::Backlog;
 use crate::node::holds::Holds;
 use crate::node::pacing::{Flight, Pacer};
 use crate::node::validation::{Draft, Findings, Validated, Validation};
@@ -113,6 +114,7 @@ pub(super) struct Writes {
     pub(super) slots: Slots,
     pub(super) delayed: DelayedWindow,
     pub(super) admission: Admission,
+    pub(super) backlog: Backlog,
     pub(super) holds: Holds,
     pub(super) validation: Validation,
     /// Bytes of queued writes.
@@ -205,6 +207,10 @@ impl Inner {
         if let Some(error) = self.writes.admission.stall_error() {
             return Err(error);
         }
+        let is_settlement = matches!(&writes[..], [write] if write.is_settlement());
+        if !is_settlement && !writes.is_empty() && self.is_too_far_behind() {
+            return Err(Error::Overloaded);
+        }
         let bytes = writes.iter().map(|write| write.as_bytes().len() + 64).sum();
         // An empty queue accepts a write of any size.
         let before = self.writes.bytes.fetch_add(bytes, Ordering::AcqRel);
@@ -214,7 +220,6 @@ impl Inner {
         }
         self.writes.count.fetch_add(writes.len(), Ordering::AcqRel);
         let (answer, answered) = oneshot::channel();
-        let is_settlement = matches!(&writes[..], [write] if write.is_settlement());
         let cancellation = if is_settlement {
             Cancellation::default()
         } else {
@@ -261,7 +266,7 @@ impl Inner {
     }
 
     /// Dequeues the writes for the next entry. Drops writes whose callers have stopped waiting: they were told that the
-    /// outcome is unknown, and the writes should not take effect much later. Refuses those that are cancelled.
+    /// outcome is unknown, and the writes should not take effect much later. Refuses those that nobody awaits.
     pub(super) fn take_writes(&self) -> Vec<PendingWrite> {
         self.take_writes_up_to(MAX_BATCH_BYTES)
     }
@@ -284,6 +289,7 @@ impl Inner {
         if max_bytes == 0 {
             return self.writes.take_if(|pending| pending.writes.is_empty());
         }
+        let behind_since = self.monotonic().saturating_sub(MIN_GIVE_UP_TIME);
         let mut queue = self.writes.queue.items.lock();
         let mut taken = Vec::with_capacity(queue.len().min(MAX_BATCH_WRITES));
         let (mut bytes, mut count) = (0, 0);
@@ -294,6 +300,13 @@ impl Inner {
                 .fetch_sub(next.writes.len(), Ordering::AcqRel);
             if next.answer.is_closed() && !next.writes.is_empty() {
                 continue;
+            }
+            if next.queued_at < behind_since && !next.writes.is_empty() {
+                next.cancellation.cancel_if_given_up();
+                if next.cancellation.is_overdue() {
+                    let _ = next.answer.send(Err(Error::Overloaded));
+                    continue;
+                }
             }
             if next.cancellation.is_cancelled() {
                 let _ = next.answer.send(Err(Error::NotLeader { leader: None }));
@@ -462,12 +475,14 @@ impl Inner {
         }
         let sent = self.writes.batcher.lock().proposed(count);
         let arrivals = pending.iter().map(|group| group.queued_at);
+        let unanswered = self.writes.backlog.add(term, arrivals.clone());
         self.writes.pacer.lock().proposed(flight, arrivals);
         self.writes.in_flight.fetch_add(1, Ordering::AcqRel);
         let inner = Arc::clone(self);
         self.spawn(async move {
             let result = outcome.await;
             drop(reservation);
+            drop(unanswered);
             let writes = &inner.writes;
             writes.batcher.lock().done(sent, writes.count());
             writes.pacer.lock().completed(flight, inner.monotonic());
@@ -585,6 +600,8 @@ impl Inner {
         } else {
             self.forward_large(leader, writes)
         };
+        let arrivals = local.iter().map(|pending| pending.queued_at);
+        let unanswered = self.writes.backlog.add(term, arrivals);
         let inner = Arc::clone(self);
         self.spawn(async move {
             let response = tokio::select! {
@@ -592,6 +609,7 @@ impl Inner {
                 response = call => response,
                 () = inner.leader_replaced(term), if can_settle => Err(TransportError::Timeout),
             };
+            drop(unanswered);
             let answer = match response {
                 Ok(bytes) => match Response::decode(&bytes) {
                     Ok(Response::Propose(id, outcomes)) if outcomes.len() == count => {

@@ -127,6 +127,11 @@ pub(super) async fn run(
     }
     let kind = kind_of_work(&connection, reason);
     let work = move || {
+        let session = &connection.session;
+        let has_begun = !session.request.is_empty() || session.current.blocked.is_some();
+        if session.cancellation.is_cancelled() && !has_begun {
+            return (connection, Next::Close);
+        }
         connection.session.may_block = true;
         // Do not count the thread switch as command time.
         connection.session.start_clock();

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_service::line::require_client;
 use firn_service::restrictions::Action;
 use http::HeaderValue;
 use http::header::{CONNECTION, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
@@ -72,7 +73,8 @@ impl DialectHandler {
         let admitted = if self.dialect.is_health(parts.uri.path()) {
             Ok(())
         } else {
-            rate::admit(&frontend.service, Target::parse(parts.uri.path()), &client).0
+            let target = Target::parse(parts.uri.path());
+            require_client().and_then(|_| rate::admit(&frontend.service, target, &client).0)
         };
         let is_metrics = parts.uri.path() == "/metrics" && !frontend.has_open_metrics;
         let is_open = self.dialect.is_health(parts.uri.path()) && !is_metrics;

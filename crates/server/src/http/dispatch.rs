@@ -11,7 +11,7 @@ use firn_service::DEFAULT_NAMESPACE;
 use firn_service::access::Requirement;
 use firn_service::access::rate_limit::Client;
 use firn_service::error::{Error, Result};
-use firn_service::line::client_wait;
+use firn_service::line::require_client;
 use firn_service::restrictions::Action;
 use firn_service::shard::{KeyLocation, of_busy_client};
 use http::header::{
@@ -207,6 +207,7 @@ impl RequestHandler {
         if is_open {
             return self.dispatch(parts, target, body, running).await;
         }
+        let waited = require_client()?;
         let identified = self.identify(&parts.headers, client).await?;
         running.authenticated();
         let handler = identified.as_deref().unwrap_or(self);
@@ -216,14 +217,7 @@ impl RequestHandler {
         if let Some(is_misrouted) = is_misrouted {
             *is_misrouted = routing::is_misrouted(&handler.service, &parts.headers);
         }
-        let hints = Hints::of(&parts.headers, || {
-            // Only for a range, ask the kernel how long the request has waited. The system call is too expensive for a
-            // get.
-            if matches!(target, Some(Target::Range { .. })) {
-                return client_wait().max(running.socket_wait());
-            }
-            running.socket_wait()
-        })?;
+        let hints = Hints::of(&parts.headers, waited)?;
         let work = pin!(handler.dispatch(parts, target, body, running));
         if hints.deadline.is_none() && !hints.concerns_transactions {
             return work.await;

@@ -18,14 +18,13 @@ pub(super) struct Hints {
 }
 
 impl Hints {
-    /// Parses the headers of a request. `waited` returns how long the request was in its socket. Fails if the request's
-    /// deadline has passed during that time.
-    pub(super) fn of(request: &HeaderMap, waited: impl Fn() -> Duration) -> Result<Self> {
+    /// Parses the headers of a request. It has `waited` in its socket. Fails if its deadline has passed meanwhile.
+    pub(super) fn of(request: &HeaderMap, waited: Duration) -> Result<Self> {
         let mut hints = Self::default();
         // Comparing a request's few names is cheaper than three lookups.
         for (name, value) in request {
             match name.as_str() {
-                KV_TIMEOUT => hints.deadline = Some(deadline_of(value, waited())?),
+                KV_TIMEOUT => hints.deadline = Some(deadline_of(value, waited)?),
                 KV_TRANSACTION | KV_MAX_WAIT => hints.concerns_transactions = true,
                 _ => {}
             }

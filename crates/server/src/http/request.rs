@@ -125,11 +125,6 @@ impl Request {
         outcome.processing_time = Some(elapsed.saturating_sub(outcome.client_wait));
     }
 
-    /// How long the request is known to have waited before it was read.
-    pub(crate) fn socket_wait(&self) -> Duration {
-        self.activity.socket_wait()
-    }
-
     /// Records that the client has authenticated.
     pub(crate) fn authenticated(&self) {
         self.activity.authenticated();

@@ -79,8 +79,6 @@ pub struct Activity {
     open: AtomicU64,
     /// Incremented when a request starts or ends, and by each write of at least `PROGRESS_BYTES`.
     progress: AtomicU64,
-    /// How long the current request has waited before it was read, in milliseconds.
-    socket_wait_ms: AtomicU64,
     /// The last bytes received were not the end of a head or of a chunked body.
     is_mid_message: AtomicBool,
     /// The request body has a `Content-Length`, so its end has no marker.
@@ -119,7 +117,6 @@ impl Activity {
             has_unsent_output: AtomicBool::new(false),
             open,
             progress,
-            socket_wait_ms: AtomicU64::new(0),
             is_mid_message: AtomicBool::new(false),
             has_content_length: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
@@ -147,17 +144,6 @@ impl Activity {
     pub(crate) fn set_has_content_length(&self, has_content_length: bool) {
         self.has_content_length
             .store(has_content_length, Ordering::Relaxed);
-    }
-
-    /// Adds to the time that the next request has waited before it was read. That time counts against the request's
-    /// deadline.
-    pub(crate) fn add_socket_wait(&self, time: Duration) {
-        self.socket_wait_ms
-            .fetch_add(time.as_millis() as u64, Ordering::Relaxed);
-    }
-
-    pub(crate) fn socket_wait(&self) -> Duration {
-        Duration::from_millis(self.socket_wait_ms.load(Ordering::Relaxed))
     }
 
     /// Records that a request was authenticated. With access control on, input is buffered during a blocked write only
@@ -218,7 +204,6 @@ impl Activity {
             next_phase |= HEAD;
         }
         self.phase.store(next_phase, Ordering::Relaxed);
-        self.socket_wait_ms.store(0, Ordering::Relaxed);
         self.progress.fetch_add(1, Ordering::Relaxed);
         self.open.fetch_sub(1, Ordering::Relaxed);
     }

@@ -19,7 +19,7 @@ use firn_resp::Frontend;
 use firn_resp::connection::Accepted;
 use firn_resp::stats::ThreadCounters;
 use firn_service::Core;
-use firn_service::line::{Class, too_late};
+use firn_service::line::too_late;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 
@@ -154,7 +154,6 @@ impl RespFrontend {
 fn inspect(input: &[u8]) -> FirstRequest {
     let name = input.trim_prefix(b"*1\r\n$4\r\n");
     FirstRequest {
-        class: Class::named("redis"),
         is_urgent: name.trim_ascii_end().eq_ignore_ascii_case(b"ping"),
         timeout: None,
     }

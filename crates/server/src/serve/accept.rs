@@ -192,7 +192,6 @@ async fn serve_connection(
         stream,
         peer,
         admission,
-        arrived,
         ..
     } = accepted;
     let stream = match TcpStream::from_std(stream) {
@@ -253,9 +252,6 @@ async fn serve_connection(
             return;
         }
         Ok((Protocol::Http1, memory)) => {
-            if let Some(arrived) = arrived {
-                activity.add_socket_wait(arrived.elapsed());
-            }
             let handler = Arc::clone(&handler);
             let shared_activity = Arc::clone(&activity);
             let session = Arc::new(Session::default());

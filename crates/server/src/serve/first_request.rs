@@ -31,9 +31,8 @@ pub(super) fn class_of(method: &Method, path: &str) -> Class {
 }
 
 pub(super) fn inspect(input: &[u8]) -> FirstRequest {
-    let (method, path) = request_line(input);
+    let (_, path) = request_line(input);
     FirstRequest {
-        class: class_of(&method, path),
         is_urgent: is_urgent(path),
         timeout: timeout_in(input),
     }
@@ -79,7 +78,10 @@ mod tests {
     fn probes_are_urgent_and_ranges_do_not_share_the_class_of_gets() {
         assert!(inspect(b"GET /readyz?verbose HTTP/1.1\r\n").is_urgent);
         assert!(!inspect(b"GET /v1/keys/readyz HTTP/1.1\r\n").is_urgent);
-        let class = |input: &[u8]| inspect(input).class;
+        let class = |input| {
+            let (method, path) = request_line(input);
+            class_of(&method, path)
+        };
         assert_eq!(class(b"GET /v1/keys/a HT"), Class::named("get"));
         assert_eq!(class(b"GET /v1/range?limit"), Class::named("range"));
         assert_eq!(class(b"\x16\x03\x01 \xff"), Class::named("write"));

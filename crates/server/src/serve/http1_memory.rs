@@ -88,13 +88,11 @@ where
         if kept_buffers.is_some() {
             memory = None;
         } else if memory.is_none() {
-            let began = Instant::now();
             let Ok(granted) = wait_for_memory(connections, start).await else {
                 Box::pin(send_and_close(&mut io, problem::unread().as_bytes())).await;
                 return Ok(());
             };
             memory = granted;
-            activity.add_socket_wait(began.elapsed());
         }
         let mut connection = Box::new(builder.serve_connection(TokioIo::new(io), service));
         tokio::select! {

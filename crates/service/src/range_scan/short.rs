@@ -6,14 +6,13 @@
 
 use firn_api::code::Code;
 use firn_store::error::Result;
-use firn_store::pool::{Obstacle, shorten_attempt, try_inline, within_budget};
+use firn_store::pool::{Obstacle, try_inline, within_budget};
 
 use crate::range_scan::scan::{RangeScan, Sink, Source};
 
 impl<S: Sink> RangeScan<S> {
     /// Reads under the caller's budget. Returns whether the range has ended.
     fn attempt(&mut self, open: impl FnOnce(&Self) -> Result<Source>) -> bool {
-        shorten_attempt();
         let is_done = open(self).and_then(|source| self.read_whole(source));
         is_done.unwrap_or(false)
     }

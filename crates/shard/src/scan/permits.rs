@@ -10,26 +10,17 @@ use std::sync::Arc;
 use firn_kv::chunk::{Demand, EntryChunk};
 use firn_replica::shard::ShardId;
 use firn_store::error::Result;
-use firn_store::line::{Slot, Slots, Stop, take_has_met_overload};
+use firn_store::line::{Slot, Slots, Stop};
 use parking_lot::Mutex;
 
 const PERMITS_PER_CPU: usize = 4;
-/// The number of concurrent short reads for each permit. More would queue inside the connection, where they cannot be
-/// prioritized.
-const SHORT_READS_PER_PERMIT: usize = 16;
 const SHORT_READ_BYTES: u64 = 32 << 10;
-
-#[derive(Clone, Debug)]
-struct ShardSlots {
-    permits: Slots,
-    short_reads: Slots,
-}
 
 /// The permits, separately for each shard, so that a slow shard does not delay reads of the others.
 #[derive(Debug)]
 pub(super) struct ReadPermits {
     per_shard: usize,
-    free: Mutex<BTreeMap<ShardId, ShardSlots>>,
+    free: Mutex<BTreeMap<ShardId, Slots>>,
 }
 
 impl ReadPermits {
@@ -40,11 +31,8 @@ impl ReadPermits {
         })
     }
 
-    fn of(&self, shard: ShardId) -> ShardSlots {
-        let create = || ShardSlots {
-            permits: Slots::new(self.per_shard),
-            short_reads: Slots::new(SHORT_READS_PER_PERMIT * self.per_shard),
-        };
+    fn of(&self, shard: ShardId) -> Slots {
+        let create = || Slots::new(self.per_shard);
         self.free.lock().entry(shard).or_insert_with(create).clone()
     }
 }
@@ -55,7 +43,6 @@ pub(super) struct ReadPermit {
     /// Set for a transaction, which needs no permit: it may hold locks, so it must not wait.
     is_exempt: bool,
     held: Option<(ShardId, Slot)>,
-    short_read: Option<Slot>,
 }
 
 impl ReadPermit {
@@ -64,32 +51,20 @@ impl ReadPermit {
             permits: Arc::clone(permits),
             is_exempt,
             held: None,
-            short_read: None,
         }
     }
 
     /// Takes a permit if one is free, and returns how much of `demand` the next call may ask for.
-    pub(super) async fn allow(&mut self, shard: ShardId, demand: Demand) -> Result<Demand> {
+    pub(super) fn allow(&mut self, shard: ShardId, demand: Demand) -> Demand {
         if self.is_exempt || matches!(self.held, Some((held, _)) if held == shard) {
-            return Ok(demand);
+            return demand;
         }
-        let ShardSlots {
-            permits,
-            short_reads,
-        } = self.permits.of(shard);
-        let class = demand.class();
         self.release();
-        if take_has_met_overload() {
-            // After overload this read is probably large too, so wait for a permit at once. The short reads of such
-            // requests alone could saturate the shard.
-            self.wait(shard, demand).await?;
-        } else if let Some(slot) = permits.try_take(class) {
-            self.held = Some((shard, slot));
-        } else {
-            self.short_read = Some(short_reads.take(class, Stop::WhenUnwanted).await?);
-            return Ok(demand.up_to(SHORT_READ_BYTES));
-        }
-        Ok(demand)
+        let Some(slot) = self.permits.of(shard).try_take(demand.class()) else {
+            return demand.up_to(SHORT_READ_BYTES);
+        };
+        self.held = Some((shard, slot));
+        demand
     }
 
     /// Whether the last call was a short read, and its `chunk` does not meet `demand`.
@@ -100,7 +75,7 @@ impl ReadPermit {
     /// Waits for a permit. Fails if it would come too late, or the client has disconnected.
     pub(super) async fn wait(&mut self, shard: ShardId, demand: Demand) -> Result<()> {
         self.release();
-        let permits = self.permits.of(shard).permits;
+        let permits = self.permits.of(shard);
         let slot = permits.take(demand.class(), Stop::WhenUnwanted).await?;
         self.held = Some((shard, slot));
         Ok(())
@@ -108,7 +83,6 @@ impl ReadPermit {
 
     pub(super) fn release(&mut self) {
         self.held = None;
-        self.short_read = None;
     }
 }
 
@@ -119,9 +93,9 @@ mod tests {
 
     use super::*;
 
-    async fn gets_all(permit: &mut ReadPermit, shard: ShardId) -> bool {
+    fn gets_all(permit: &mut ReadPermit, shard: ShardId) -> bool {
         let all = Demand::new(None, None);
-        permit.allow(shard, all).await.unwrap();
+        permit.allow(shard, all);
         !permit.has_limited(&EntryChunk::default(), all)
     }
 
@@ -130,19 +104,19 @@ mod tests {
         let permits = ReadPermits::new(1);
         let mut first = [(); PERMITS_PER_CPU].map(|()| ReadPermit::new(&permits, false));
         for permit in &mut first {
-            assert!(gets_all(permit, 1).await);
+            assert!(gets_all(permit, 1));
         }
-        assert!(gets_all(&mut ReadPermit::new(&permits, true), 1).await);
+        assert!(gets_all(&mut ReadPermit::new(&permits, true), 1));
         let mut late = ReadPermit::new(&permits, false);
-        assert!(!gets_all(&mut late, 1).await);
+        assert!(!gets_all(&mut late, 1));
         let all = Demand::new(None, None);
         let departed = Cancellation::of_client(|| true)
             .scope(late.wait(1, all))
             .await;
         assert_eq!(departed.unwrap_err().code, Code::Cancelled);
         assert_eq!(late.wait(1, all).await.unwrap_err().code, Code::Overloaded);
-        assert!(gets_all(&mut first[0], 2).await);
+        assert!(gets_all(&mut first[0], 2));
         late.wait(1, all).await.unwrap();
-        assert!(gets_all(&mut late, 1).await);
+        assert!(gets_all(&mut late, 1));
     }
 }

@@ -116,7 +116,7 @@ impl PinReader {
                     committed: self.state.committed.clone(),
                     selection: self
                         .scan
-                        .selection(spans, self.permit.allow(shard, self.demand).await?),
+                        .selection(spans, self.permit.allow(shard, self.demand)),
                 };
                 call.selection.next_part = self.next_part.clone();
                 received.extend(self.scanner.call_pin(pin, &call).await?);
@@ -304,10 +304,7 @@ impl Scanner {
         let (portion, pin) = loop {
             let call = ReadAloneCall {
                 consistency: scan.consistency,
-                selection: scan.selection(
-                    vec![span.clone()],
-                    permit.allow(shard, scan.demand()).await?,
-                ),
+                selection: scan.selection(vec![span.clone()], permit.allow(shard, scan.demand())),
             };
             let reply = self.rpc.call_shard_node(shard, &call).await?;
             let (peer, Some((portion, pin))) = reply else {

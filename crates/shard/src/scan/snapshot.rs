@@ -369,7 +369,7 @@ impl Scanner {
         let mut call = ReadKeptCall { read };
         let mut permit = ReadPermit::new(&self.permits, false);
         let Portion { chunk, rest } = loop {
-            call.read.selection.demand = permit.allow(shard, demand).await?;
+            call.read.selection.demand = permit.allow(shard, demand);
             let portion = self
                 .call_pin(pin, &call)
                 .await?

@@ -54,7 +54,7 @@ impl RemoteClient {
     pub fn unwrap<'a>(prefix: &[u8], message: &'a [u8]) -> (Cancellation, &'a [u8]) {
         let mut reader = Reader::new(message.strip_prefix(prefix).unwrap_or_default());
         let Some(remote) = Self::get(&mut reader) else {
-            return (Cancellation::default(), message);
+            return (Cancellation::of_client(|| false), message);
         };
         let client =
             Cancellation::of_client(|| false).with_deadline(remote.timeout_ms.map(deadline_after));

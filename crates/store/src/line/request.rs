@@ -4,8 +4,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_common::cancellation::Cancellation;
-use firn_io::hangup::{LastHeard, last_heard};
+use firn_common::cancellation::{Cancellation, MIN_GIVE_UP_TIME, has_given_up};
+use firn_io::hangup::LastHeard;
 use tokio::time::{Instant, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -15,20 +15,12 @@ use crate::error::{Error, RETRY_LATER_MS};
 /// sooner, so a request that waits for their memory gets it in time.
 const MAX_WAIT: Duration = Duration::from_secs(90);
 /// The longest timeout that counts: 49 days. More could overflow the clock.
-pub(super) const MAX_TIMEOUT: Duration = Duration::from_millis(u32::MAX as u64);
-/// How long a lane remembers an estimated timeout, or that it was overloaded. A lane also assumes that a client that
-/// has waited this long may have disconnected behind a proxy.
-pub(super) const MEMORY: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_millis(u32::MAX as u64);
 /// A request is refused after waiting for this fraction of its timeout, so that the error reaches the client in time.
 const REFUSAL_SHARE: f64 = 0.9;
-/// A client that closes its socket at least this long after sending a request has given up. An earlier close may be a
-/// half-close: tools such as `nc` shut down their sending side right after the request, and still read the reply.
-const MIN_GIVE_UP_TIME: Duration = Duration::from_millis(100);
 /// A client that closed its socket right after sending may have half-closed it, or may be gone. Its read request may be
 /// stopped once it is this old.
 const HALF_CLOSED_WAIT: Duration = Duration::from_millis(500);
-/// The resolution of the kernel's socket timestamps. The durations in [`LastHeard`] may be too long by this much.
-const KERNEL_TICK: Duration = Duration::from_millis(10);
 
 /// A kind of request with roughly uniform cost. Each user has a separate queue (a lane) for each class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -54,10 +46,11 @@ impl Class {
 /// When a request may be refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The request is never refused, because it is part of an operation that must run to its end.
+    /// The line never refuses the request. If its client has given up, the request finds its flag cancelled.
     Never,
-    /// The request is refused if it cannot begin before its deadline. A closed connection does not stop it, because the
-    /// client may still want its effect.
+    /// Like `Never`, but the request may also be cancelled after it has begun, and then stops.
+    WhenCancelled,
+    /// The request is refused if it cannot begin before its deadline, or before its client gives up.
     AtDeadline,
     /// The request has no side effects. It is stopped at its deadline or when its client disconnects, even if it has
     /// begun.
@@ -68,15 +61,15 @@ pub enum Stop {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     TooLate,
-    /// The client disconnected after waiting for this long.
-    ClientLeft(Duration),
+    /// The client of a read has disconnected.
+    ClientLeft,
 }
 
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::TooLate => too_late(),
-            Refusal::ClientLeft(_) => {
+            Refusal::ClientLeft => {
                 let detail = "the read was stopped, because its client closed the connection; keep it open until the reply";
                 Self::new(Code::Cancelled, detail)
             }
@@ -101,11 +94,13 @@ pub fn deadline_after(milliseconds: u64) -> Instant {
 pub fn refusal_time() -> Option<Instant> {
     let deadline = Cancellation::current().deadline()?;
     let now = Instant::now();
-    Some(
-        now + deadline
-            .saturating_duration_since(now)
-            .mul_f64(REFUSAL_SHARE),
-    )
+    Some(refused_at(now, Some(deadline - now)))
+}
+
+/// When a request that has not begun is refused.
+pub fn refused_at(arrived: Instant, timeout: Option<Duration>) -> Instant {
+    let max_wait = timeout.map(|timeout| timeout.min(MAX_TIMEOUT).mul_f64(REFUSAL_SHARE));
+    arrived + max_wait.unwrap_or(MAX_WAIT)
 }
 
 /// The ID under which admission queues account a user's time. It is the same on all nodes, and 0 for the default user.
@@ -123,55 +118,17 @@ pub fn record_user(client: &Cancellation, user: u64) {
     }
 }
 
-/// Whether an admission queue has refused the last request of the current connection, or has stopped it because the
-/// client disconnected.
-pub fn was_refused() -> bool {
+/// Call this when a request has been read. Returns how long it has waited in its socket, at least.
+///
+/// # Errors
+/// Its client has given up meanwhile.
+pub fn require_client() -> Result<Duration, Error> {
     let client = Cancellation::current();
-    client
-        .connection()
-        .is_some_and(|connection| connection.lock().was_refused)
-}
-
-/// Returns and clears the current connection's overload flag. The flag is set when a request is refused, or when it
-/// waited in an overloaded lane and was not much cheaper than the others there. It predicts the same for the next
-/// request.
-#[inline]
-pub fn take_has_met_overload() -> bool {
-    let client = Cancellation::current();
-    client
-        .connection()
-        .is_some_and(|connection| std::mem::take(&mut connection.lock().has_met_overload))
-}
-
-/// Whether a client has waited in vain for a reply, and has then closed its connection.
-pub fn has_given_up(heard: LastHeard) -> bool {
-    let has_had_reply = heard.since_sent < heard.since_data;
-    !has_had_reply
-        && heard
-            .since_close
-            .is_some_and(|since| heard.since_data >= since + MIN_GIVE_UP_TIME)
-}
-
-/// For how long the client of the current connection has been waiting for a reply, at least. This takes a system call.
-pub fn client_wait() -> Duration {
-    last_heard_of(&Cancellation::current()).map_or(Duration::ZERO, wait_in)
-}
-
-/// How long ago the current request reached its socket. Zero if the server has sent data since, because the last data
-/// received may then belong to a request that was already answered.
-pub(super) fn wait_in(heard: LastHeard) -> Duration {
-    if heard.since_sent < heard.since_data {
-        return Duration::ZERO;
-    }
-    heard.since_data.saturating_sub(KERNEL_TICK)
-}
-
-fn last_heard_of(client: &Cancellation) -> Option<LastHeard> {
-    // The socket of a cancelled request may be gone.
+    let waited = client.cancel_if_given_up();
     if client.is_cancelled() {
-        return None;
+        return Err(too_late());
     }
-    last_heard(client.connection()?.lock().socket?)
+    Ok(waited)
 }
 
 /// A request in an admission queue.
@@ -202,53 +159,24 @@ impl Request {
         }
     }
 
-    /// Moves the arrival time back by the time that the client has already `waited`, for example while the server was
-    /// paused. Otherwise, if the client then disconnected, the lane would estimate far too short a timeout.
-    pub(crate) fn backdate(&mut self, waited: Duration) {
-        // A longer wait probably means that this is a later step of a long operation. Counting it could exceed
-        // `MAX_WAIT`.
-        if waited < MEMORY {
-            self.arrived = self.arrived.checked_sub(waited).unwrap_or(self.arrived);
-        }
-    }
-
     pub(super) fn user(&self) -> u64 {
         self.client
             .connection()
             .map_or(0, |connection| connection.lock().user)
     }
 
-    /// The time from its arrival until the deadline that its client has stated.
-    pub(super) fn timeout(&self) -> Option<Duration> {
-        if self.stop == Stop::Never {
-            return None;
-        }
-        Some(self.client.deadline()? - self.arrived)
-    }
-
-    /// How long it may wait, if its client has stated a deadline.
-    pub(crate) fn max_wait(&self) -> Option<Duration> {
-        Some(self.timeout()?.mul_f64(REFUSAL_SHARE))
-    }
-
-    /// When it is refused, unless it has begun.
+    /// When it is refused, unless it has begun or may not be.
     pub(super) fn refused_at(&self) -> Instant {
-        self.arrived + self.max_wait().unwrap_or(MAX_WAIT)
-    }
-
-    pub(super) fn last_heard(&self) -> Option<LastHeard> {
-        last_heard_of(&self.client)
-    }
-
-    /// The refusal of a request whose client is known to have left.
-    pub(crate) fn client_left(&self, now: Instant) -> Refusal {
-        let since_close = self.last_heard().and_then(|heard| heard.since_close);
-        Refusal::ClientLeft((now - self.arrived).saturating_sub(since_close.unwrap_or_default()))
+        let timeout = self
+            .client
+            .deadline()
+            .map(|deadline| deadline - self.arrived);
+        refused_at(self.arrived, timeout)
     }
 
     /// The reason to refuse or stop the request now, if there is one. This may make a system call.
     pub(crate) fn refusal(&self, now: Instant, has_begun: bool) -> Option<Refusal> {
-        self.refusal_with(now, has_begun, || self.last_heard())
+        self.refusal_with(now, has_begun, || self.client.last_heard())
     }
 
     /// Like `Request::refusal`, but gets the state of the client's socket from `last_heard`, which tests can
@@ -259,12 +187,30 @@ impl Request {
         has_begun: bool,
         last_heard: impl FnOnce() -> Option<LastHeard>,
     ) -> Option<Refusal> {
-        if !has_begun && self.stop != Stop::Never && now >= self.refused_at() {
+        let may_refuse = matches!(self.stop, Stop::AtDeadline | Stop::WhenUnwanted);
+        if may_refuse && !has_begun && now >= self.refused_at() {
             return Some(Refusal::TooLate);
         }
-        if self.stop != Stop::WhenUnwanted {
+        if self.stop == Stop::WhenUnwanted {
+            return self.refusal_of_read(now, has_begun, last_heard());
+        }
+        let may_cancel = !has_begun || self.stop == Stop::WhenCancelled;
+        let has_left =
+            || last_heard().is_some_and(has_given_up) || self.client.has_left_elsewhere();
+        if !may_cancel || !has_left() {
             return None;
         }
+        self.client.record_departure();
+        self.client.cancel();
+        may_refuse.then_some(Refusal::TooLate)
+    }
+
+    fn refusal_of_read(
+        &self,
+        now: Instant,
+        has_begun: bool,
+        heard: Option<LastHeard>,
+    ) -> Option<Refusal> {
         if self
             .client
             .deadline()
@@ -273,14 +219,18 @@ impl Request {
             return Some(Refusal::TooLate);
         }
         let age = now - self.arrived;
-        let Some(heard) = last_heard() else {
-            let has_left = age >= HALF_CLOSED_WAIT && self.client.has_client_left();
-            return has_left.then_some(Refusal::ClientLeft(age));
+        let has_left = match heard {
+            Some(heard) => {
+                let waited = age.saturating_sub(heard.since_close?);
+                let gave_up = waited >= MIN_GIVE_UP_TIME || has_given_up(heard);
+                age >= HALF_CLOSED_WAIT || gave_up && !has_begun
+            }
+            None => age >= HALF_CLOSED_WAIT && self.client.has_client_left(),
         };
-        let waited = age.saturating_sub(heard.since_close?);
-        let gave_up = waited >= MIN_GIVE_UP_TIME || has_given_up(heard);
-        let has_left = age >= HALF_CLOSED_WAIT || gave_up && !has_begun;
-        has_left.then_some(Refusal::ClientLeft(waited))
+        if has_left {
+            self.client.record_departure();
+        }
+        has_left.then_some(Refusal::ClientLeft)
     }
 
     /// Waits for `served`, or until `check` returns a refusal. `check` is called after `delay`, then at growing
@@ -323,25 +273,43 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_never_taken_for_older_than_it_is() {
-        assert_eq!(wait_in(heard(710, 900, None)), Duration::from_millis(700));
-        assert_eq!(wait_in(heard(10, 900, None)), Duration::ZERO);
+    fn a_client_has_given_up_only_if_it_closed_after_a_wait_without_a_reply() {
+        assert!(has_given_up(heard(700, 900, Some(600))));
+        assert!(!has_given_up(heard(700, 900, Some(601))));
+        assert!(!has_given_up(heard(700, 900, None)));
         // The client has had a reply, so this request may be a later one of a pipeline.
-        assert_eq!(wait_in(heard(710, 5, None)), Duration::ZERO);
+        assert!(!has_given_up(heard(700, 5, Some(0))));
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_half_closed_read_waits_and_one_whose_client_gave_up_does_not() {
-        let read = Request::current(Class::named("test"), Stop::WhenUnwanted);
-        let refusal = |age_ms, closed_at_ms: u64| {
-            let now = read.arrived + Duration::from_millis(age_ms);
-            let heard = heard(age_ms, age_ms, Some(age_ms - closed_at_ms));
-            read.refusal_with(now, false, || Some(heard))
+    /// The refusal of a waiting request at some age, and whether it is cancelled then.
+    fn outcome(stop: Stop, age_ms: u64, closed_at_ms: u64) -> (Option<Refusal>, bool) {
+        let request = Request {
+            client: Cancellation::of_client(|| false),
+            ..Request::current(Class::named("test"), stop)
         };
-        let left_after =
-            |milliseconds| Some(Refusal::ClientLeft(Duration::from_millis(milliseconds)));
+        let now = request.arrived + Duration::from_millis(age_ms);
+        let heard = heard(age_ms, age_ms, Some(age_ms - closed_at_ms));
+        let refusal = request.refusal_with(now, false, || Some(heard));
+        (refusal, request.client.is_cancelled())
+    }
+
+    #[test]
+    fn a_half_closed_read_waits_and_one_whose_client_gave_up_does_not() {
+        let refusal = |age_ms, closed_at_ms| outcome(Stop::WhenUnwanted, age_ms, closed_at_ms).0;
         assert_eq!(refusal(400, 1), None);
-        assert_eq!(refusal(500, 1), left_after(1));
-        assert_eq!(refusal(400, 300), left_after(300));
+        assert_eq!(refusal(500, 1), Some(Refusal::ClientLeft));
+        assert_eq!(refusal(400, 300), Some(Refusal::ClientLeft));
+    }
+
+    #[test]
+    fn a_write_begins_if_its_client_closed_at_once_but_not_if_it_gave_up() {
+        for stop in [Stop::AtDeadline, Stop::Never] {
+            assert_eq!(outcome(stop, 5_000, 1), (None, false));
+        }
+        assert_eq!(
+            outcome(Stop::AtDeadline, 400, 300),
+            (Some(Refusal::TooLate), true)
+        );
+        assert_eq!(outcome(Stop::Never, 400, 300), (None, true));
     }
 }

@@ -8,9 +8,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::lane::Id;
-use super::policy::{Begun, Line, has_room};
-use super::request::{Class, Refusal, Request, Stop, too_late};
+use super::policy::{Begun, Id, Line, has_room};
+use super::request::{Class, Request, Stop};
 use crate::error::Result;
 
 #[derive(Debug)]
@@ -20,9 +19,9 @@ struct State {
 }
 
 impl State {
-    fn hand_out(&mut self, now: Instant) {
+    fn hand_out(&mut self) {
         let fits = |begun: Begun| has_room(begun.of_lane, begun.in_all, self.limit);
-        while let Some((_, waker)) = self.line.next(now, fits) {
+        while let Some((_, waker)) = self.line.next(fits) {
             // Sending fails if the request was dropped. Dropping its `Slot` then frees the slot again.
             let _ = waker.send(());
         }
@@ -41,32 +40,26 @@ impl Slots {
         Self(Arc::new(Mutex::new(State { line, limit })))
     }
 
-    fn join(&self, request: &Request) -> Result<(Slot, oneshot::Receiver<()>)> {
+    fn join(&self, request: &Request) -> (Slot, oneshot::Receiver<()>) {
         let (waker, granted) = oneshot::channel();
         let mut state = self.0.lock();
-        let id = state.line.join(request, waker).map_err(|_| too_late())?;
-        state.hand_out(request.arrived);
+        let id = state.line.join(request, waker);
+        state.hand_out();
         let slot = Slot {
             slots: self.clone(),
             id,
-            held_since: Err(Refusal::TooLate),
+            held_since: None,
+            is_refused: false,
         };
-        Ok((slot, granted))
+        (slot, granted)
     }
 
     /// Takes a slot if that needs no wait.
     pub fn try_take(&self, class: Class) -> Option<Slot> {
         let request = Request::current(class, Stop::Never);
-        // Check for room before joining the queue, because joining resets the connection's queue position.
-        let state = self.0.lock();
-        let begun = state.line.begun_beside(&request);
-        if !has_room(begun.of_lane, begun.in_all, state.limit) {
-            return None;
-        }
-        drop(state);
-        let (mut slot, mut granted) = self.join(&request).ok()?;
+        let (mut slot, mut granted) = self.join(&request);
         granted.try_recv().ok()?;
-        slot.held_since = Ok(request.arrived);
+        slot.held_since = Some(request.arrived);
         Some(slot)
     }
 
@@ -76,15 +69,18 @@ impl Slots {
         let slots = self.clone();
         Box::pin(async move {
             let request = Request::current(class, stop);
-            let (mut slot, mut granted) = slots.join(&request)?;
-            let mut refusal = None;
+            let (mut slot, mut granted) = slots.join(&request);
             if granted.try_recv().is_err() {
+                // This also covers a request that is dropped while it waits.
+                slot.is_refused = true;
                 let check = |now| request.refusal(now, false);
                 let waited = request.wait(granted, Duration::MAX, check).await;
-                refusal = waited.err().or_else(|| check(Instant::now()));
+                if let Some(refusal) = waited.err().or_else(|| check(Instant::now())) {
+                    return Err(refusal.into());
+                }
+                slot.is_refused = false;
             }
-            slot.held_since = refusal.map_or(Ok(Instant::now()), Err);
-            slot.held_since?;
+            slot.held_since = Some(Instant::now());
             Ok(slot)
         })
     }
@@ -113,8 +109,9 @@ impl Slots {
 pub struct Slot {
     slots: Slots,
     id: Id,
-    /// When the slot was granted. `Err` while the request is still waiting, and after it was refused.
-    held_since: Result<Instant, Refusal>,
+    /// When the slot was granted.
+    held_since: Option<Instant>,
+    is_refused: bool,
 }
 
 impl std::fmt::Debug for Slot {
@@ -125,13 +122,12 @@ impl std::fmt::Debug for Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let now = Instant::now();
         let mut state = self.slots.0.lock();
-        if let Ok(since) = self.held_since {
-            state.line.charge(self.id, now - since);
+        if let Some(since) = self.held_since {
+            state.line.charge(self.id, since.elapsed());
         }
-        state.line.leave(self.id, self.held_since.err(), now);
-        state.hand_out(now);
+        state.line.leave(self.id, self.is_refused);
+        state.hand_out();
     }
 }
 
@@ -167,8 +163,9 @@ mod tests {
         );
         sleep(Duration::from_secs(600)).await;
         drop(held);
-        patient.await.unwrap().unwrap();
+        // The refusal has given the newest request a turn.
         unstoppable.await.unwrap().unwrap();
+        patient.await.unwrap().unwrap();
         assert_eq!(take_all(&slots).len(), 1);
     }
 

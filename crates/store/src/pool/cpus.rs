@@ -74,7 +74,7 @@ impl<W> Cpus<W> {
         let are_loops_behind = uncollected >= MAX_UNCOLLECTED_WORK * self.count as u32;
         let may_begin =
             |begun: Begun| !are_loops_behind && has_room(begun.of_user, begun.in_all, MAX_BEGUN);
-        let (job, waker) = self.line.next(now, may_begin)?;
+        let (job, waker) = self.line.next(may_begin)?;
         self.running.push((job, now));
         Some((job, waker))
     }
@@ -89,7 +89,7 @@ mod tests {
         let mut cpus = Cpus::new(1);
         let read = Request::current(Class::named("test"), Stop::Never);
         for _ in 0..count {
-            cpus.line.join(&read, "read").unwrap();
+            cpus.line.join(&read, "read");
         }
         let write = Request {
             is_write: true,
@@ -108,7 +108,7 @@ mod tests {
             now += LEASE;
         }
         assert!(cpus.next(now).is_none());
-        cpus.line.join(&write, "write").unwrap();
+        cpus.line.join(&write, "write");
         assert_eq!(cpus.next(now).unwrap().1, "write");
     }
 

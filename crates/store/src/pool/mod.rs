@@ -12,7 +12,6 @@ mod queue;
 mod tests;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_common::task_report::TaskReporter;
@@ -26,12 +25,10 @@ pub use queue::{QueueStats, has_used_slice};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
-use crate::line::{Class, Refusal, Request, Slots, Stop, client_wait, take_has_met_overload};
+use crate::line::{Class, Refusal, Request, Slots, Stop};
 
 /// The work that a read may do outside the queue: about 300 small entries, or 200 kB.
 pub const SMALL_WORK_NANOS: usize = 100_000;
-/// A [shortened](shorten_attempt) attempt gets `SMALL_WORK_NANOS` divided by this, enough for about 40 entries.
-const SHORT_ATTEMPT_DIVISOR: usize = 8;
 
 /// The number of [small](WorkKind::Small) jobs that may hold a thread at once. Further ones wait.
 const MAX_SMALL_JOBS: usize = 384;
@@ -52,6 +49,8 @@ pub enum WorkKind {
     Read(Class),
     /// Work that is queued like a read, but is never refused or stopped.
     Other(Class),
+    /// Like `Other`, for a script whose writes are discarded if it is cancelled. It is then stopped.
+    Script,
     /// Like `Other`, for a later step of a read. It goes before the reads that have not begun.
     Continue(Class),
 }
@@ -65,11 +64,9 @@ impl WorkKind {
             }
             Self::Write => Request::current(Class::named("write"), Stop::Never),
             Self::Read(class) => Request::current(class, Stop::WhenUnwanted),
+            Self::Script => Request::current(Class::named("script"), Stop::WhenCancelled),
             Self::Other(class) | Self::Continue(class) => Request::current(class, Stop::Never),
         };
-        if matches!(self, Self::Read(_)) {
-            request.backdate(client_wait());
-        }
         request.continues = matches!(self, Self::Continue(_));
         // Small jobs are scheduled like writes, because they may hold latches too.
         request.is_write = matches!(self, Self::Small | Self::Parse(_) | Self::Write);
@@ -88,7 +85,7 @@ pub fn spend(nanos: usize) -> Result<()> {
     if work::spend(nanos) {
         Ok(())
     } else {
-        Err(Refusal::ClientLeft(Duration::ZERO).into())
+        Err(Refusal::ClientLeft.into())
     }
 }
 
@@ -118,19 +115,6 @@ pub fn within_budget<T>(read: impl FnOnce() -> T) -> Option<T> {
     let limit = Limit::enter(SMALL_WORK_NANOS);
     let result = read();
     (!limit.is_exceeded()).then_some(result)
-}
-
-/// Cuts the inline budget to an eighth if this connection's last request met an overload. Call it at the start of a
-/// range scan.
-///
-/// A scan finds out that it is large only by exhausting the budget, and that work is wasted. Under overload, most large
-/// scans are then refused, so the wasted attempts alone could use up the CPUs.
-#[inline]
-pub fn shorten_attempt() {
-    if take_has_met_overload() {
-        // Shrink the budget by spending seven eighths of it. This cannot fail, because nothing has been spent yet.
-        let _ = work::fits_limit(SMALL_WORK_NANOS - SMALL_WORK_NANOS / SHORT_ATTEMPT_DIVISOR);
-    }
 }
 
 /// A read that can start again.

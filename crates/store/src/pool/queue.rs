@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::cpus::{Cpus, LEASE};
 use crate::error::Result;
-use crate::line::{Id, Refusal, Request, Stop, too_late};
+use crate::line::{Id, Refusal, Request, Stop};
 
 /// The time slice. After running for this long, a job lets the queue choose who gets its CPU.
 const SLICE: Duration = Duration::from_millis(1);
@@ -140,7 +140,7 @@ impl Queue {
             self.start(job);
             return Ok(result.await.ok().and_then(Result::ok));
         }
-        let joined = self
+        let id = self
             .cpus
             .lock()
             .line
@@ -148,7 +148,7 @@ impl Queue {
         let mut awaited = Awaited {
             queue: self,
             state: &state,
-            id: joined.map_err(|_| too_late())?,
+            id,
             outcome: None,
         };
         self.dispatch();
@@ -214,7 +214,7 @@ impl Queue {
     fn refuse(&self, job: Job, id: Id, refusal: Refusal) {
         let mut cpus = self.cpus.lock();
         cpus.release(id);
-        cpus.line.leave(id, Some(refusal), Instant::now());
+        cpus.line.leave(id, true);
         drop(cpus);
         let _ = job.reply.send(Err((refusal, job.work)));
     }
@@ -268,20 +268,19 @@ struct Awaited<'a> {
 
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
-        let now = Instant::now();
         let request = &self.state.request;
         let refusal = match self.outcome {
             Some(outcome) => outcome.err(),
-            None if request.stop == Stop::WhenUnwanted => Some(request.client_left(now)),
+            None if request.stop == Stop::WhenUnwanted => Some(Refusal::ClientLeft),
             None => None,
         };
-        if matches!(refusal, Some(Refusal::ClientLeft(_))) {
+        if refusal == Some(Refusal::ClientLeft) {
             self.queue.abandoned.fetch_add(1, Ordering::Relaxed);
         }
         let mut cpus = self.queue.cpus.lock();
         self.state.is_awaited.store(false, Ordering::Relaxed);
         cpus.collect_result(self.id);
-        let waker = refusal.and_then(|_| cpus.line.leave(self.id, refusal, now));
+        let waker = refusal.and_then(|_| cpus.line.leave(self.id, true));
         drop(cpus);
         // Dropping the waker drops a queued job, or wakes a paused one so that it stops. Do that outside the lock.
         drop(waker);
@@ -315,8 +314,12 @@ impl Running {
     }
 
     fn is_wanted(&self) -> bool {
-        self.state.request.stop != Stop::WhenUnwanted
-            || self.state.is_awaited.load(Ordering::Relaxed)
+        let request = &self.state.request;
+        match request.stop {
+            Stop::Never | Stop::AtDeadline => true,
+            Stop::WhenCancelled => !request.client.is_cancelled(),
+            Stop::WhenUnwanted => self.state.is_awaited.load(Ordering::Relaxed),
+        }
     }
 
     fn end_slice(&self, cpus: &mut Cpus<Waker>, id: Id) {
@@ -337,7 +340,8 @@ impl Running {
         if let Some(id) = self.id.get() {
             self.end_slice(&mut cpus, id);
             cpus.line.pause(id, waker, now);
-        } else if let Ok(id) = cpus.line.join(&self.state.request, waker) {
+        } else {
+            let id = cpus.line.join(&self.state.request, waker);
             self.id.set(Some(id));
             self.end_slice(&mut cpus, id);
         }
@@ -402,7 +406,7 @@ impl Drop for Running {
         let now = self.count_time();
         let mut cpus = self.queue.cpus.lock();
         self.end_slice(&mut cpus, id);
-        cpus.line.leave(id, None, now);
+        cpus.line.leave(id, false);
         if !self.state.request.is_write && self.state.is_awaited.load(Ordering::Relaxed) {
             cpus.offer_result(id, self.used.get(), now);
         }

@@ -1,5 +1,6 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Barrier, mpsc};
+use std::time::Duration;
 
 use firn_common::cancellation::Cancellation;
 use firn_io::exec::Job;

@@ -66,7 +66,10 @@ impl Store {
         let executor = self.executor();
         let reservations = &executor.reservations;
         let is_reserved = reservations.any() && reservations.blocks(batch.reader(), None);
-        if is_reserved || executor.backpressure.is_on() {
+        if is_reserved
+            || executor.backpressure.is_on()
+            || executor.check_backlog(durability).is_err()
+        {
             return None;
         }
         let mode = WriteMode::plain(durability, false);

@@ -14,6 +14,7 @@ use firn_replica::planted::{
 
 use crate::backend::Backend;
 use crate::error::{Error, Result};
+use crate::line::too_late;
 use crate::txn::job::{JobStep, Member, Txn};
 use crate::txn::waiters::{KeyName, Waiters};
 
@@ -48,6 +49,8 @@ pub(super) struct Attempt {
     pub(super) txn: Txn,
     /// Jobs that have not run.
     pub(super) pending: VecDeque<Member>,
+    /// How often the newest pending job goes next, as in a [`Lane`](crate::line::Lane).
+    pub(super) newest_turns: usize,
     /// Jobs that have a result if the attempt commits.
     pub(super) done: Vec<Member>,
     /// Jobs that found no data and must wait for it. Jobs that this attempt has woken are parked again instead.
@@ -84,6 +87,7 @@ impl Attempt {
     pub(super) fn recycle(mut self: Box<Self>) {
         self.txn.clear();
         self.is_single_step = false;
+        self.newest_turns = 0;
         SPARE.set(Some(self));
     }
 
@@ -147,13 +151,13 @@ impl Attempt {
             self.run_steps(member, Some(own_end), waiters, clock)?;
             self.wake(waiters, clock)?;
         }
-        while !self.is_full()
-            && let Some(member) = self.pending.pop_front()
-        {
+        while !self.is_full() && !self.pending.is_empty() {
             if self.is_late {
-                self.pending.push_front(member);
                 return Err(Abort::Paused);
             }
+            let Some(member) = self.take_next() else {
+                break;
+            };
             if let Some(later) = self.run_job(member, waiters, clock)? {
                 self.pending.push_front(later);
                 break;
@@ -163,6 +167,24 @@ impl Attempt {
         self.txn.require_scans();
         self.txn.mark_removal();
         Ok(())
+    }
+
+    /// Takes the next pending job that somebody awaits, and drops others on the way.
+    fn take_next(&mut self) -> Option<Member> {
+        loop {
+            let member = if self.newest_turns > 0 && !self.is_single_step {
+                self.newest_turns -= 1;
+                self.pending.pop_back()?
+            } else {
+                self.pending.pop_front()?
+            };
+            if member.is_overdue() {
+                member.complete(Err(too_late()));
+            } else if !member.has_waited_in_vain() {
+                return Some(member);
+            }
+            self.newest_turns += 1;
+        }
     }
 
     fn is_full(&self) -> bool {

@@ -24,7 +24,8 @@ use crate::backend::Backend;
 use crate::backend::batch::Batch;
 use crate::backend::write::{INLINE_WRITE_BYTES, PendingCommit, Receipt, WriteMode};
 use crate::backpressure::{Backpressure, is_overload};
-use crate::error::{Result, client_left, unacknowledged};
+use crate::error::{Error, RETRY_LATER_MS, Result, client_left, unacknowledged};
+use crate::line::is_behind;
 use crate::pool::{Pool, WorkKind};
 use crate::txn::group::JobGroup;
 pub use crate::txn::group::is_caused_by_content;
@@ -238,15 +239,41 @@ impl Executor {
         }
     }
 
+    /// On a single server, refuses a `sync` write if the disk is further behind than the write's timeout, or than
+    /// `limits.write_delay`.
+    #[inline]
+    pub(crate) fn check_backlog(&self, durability: Durability) -> Result<()> {
+        let Backend::Local { db, .. } = &self.store else {
+            return Ok(());
+        };
+        // `stalled_for` costs nothing to read, and does not take a pause of the process for a slow disk.
+        let max_delay = self.backpressure.max_delay;
+        let limit = is_behind(self.store.stalled_for(), max_delay).then_some(max_delay);
+        let timeout = cancellation::time_left().into_iter().chain(limit).min();
+        let Some(timeout) = timeout.filter(|_| durability == Durability::Sync) else {
+            return Ok(());
+        };
+        let waited = db.longest_sync_wait();
+        if !is_behind(waited, timeout) {
+            return Ok(());
+        }
+        let detail = format!(
+            "the server's disk is {} ms behind, which is more than the request's timeout or limits.write_delay, \
+             {max_delay:?}; nothing was written. Try again later",
+            waited.as_millis()
+        );
+        Err(Error::overloaded(detail, RETRY_LATER_MS))
+    }
+
     /// Writes a batch, and waits in the backpressure queue if the engine is overloaded. `batch` is `None` afterwards
     /// only if the blocking pool lost the job that held it.
     pub async fn write(&self, batch: &mut Option<Batch>, mode: WriteMode) -> Result<Receipt> {
         let mut writer = self.backpressure.writer();
-        if self.backpressure.is_on()
-            && self.store.node().is_none()
-            && batch.as_ref().is_some_and(|batch| !batch.is_empty())
-        {
-            Box::pin(writer.join()).await;
+        if self.store.node().is_none() && batch.as_ref().is_some_and(|batch| !batch.is_empty()) {
+            self.check_backlog(mode.durability)?;
+            if self.backpressure.is_on() {
+                Box::pin(writer.join()).await;
+            }
         }
         loop {
             if cancellation::is_cancelled() {

@@ -15,7 +15,6 @@ use crate::backend::cold::ColdRetries;
 use crate::backend::expiry::RETRY_LIMIT;
 use crate::backend::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
 use crate::error::{Error, RETRY_LATER_MS, Result};
-use crate::line::Class;
 use crate::pool::WorkKind;
 use crate::txn::attempt::{Abort, Attempt};
 use crate::txn::executor::{Executor, Latched};
@@ -103,8 +102,10 @@ impl JobGroup {
         let ran = self.executor.run_attempt(&mut self.attempt);
         let executor = &self.executor;
         let mode = self.write_mode();
-        let must_wait =
-            self.needs_barrier() || executor.reservations.any() || executor.backpressure.is_on();
+        let must_wait = self.needs_barrier()
+            || executor.reservations.any()
+            || executor.backpressure.is_on()
+            || executor.check_backlog(mode.durability).is_err();
         let written = (ran.is_ok() && !must_wait)
             .then(|| executor.store.write_now(&mut self.attempt.txn.batch, mode));
         match written.flatten() {
@@ -156,6 +157,11 @@ impl JobGroup {
                 .recheck(std::mem::take(&mut self.attempt.recheck));
         }
         for member in self.attempt.done.drain(..) {
+            // A reply that comes too late counts as a drop. Otherwise every job could begin just before its client
+            // leaves, and end just after.
+            if !is_over && (member.is_overdue() || member.has_waited_in_vain()) {
+                self.attempt.newest_turns += 1;
+            }
             member.complete(outcome.clone().map(Some));
         }
         if !is_over {
@@ -422,7 +428,7 @@ impl JobGroup {
         let slow = attempt.pending.front_mut().filter(|_| self.is_slow);
         let mut reply = slow.and_then(|member| member.reply.take());
         let kind = if self.is_slow {
-            WorkKind::Other(Class::named("script"))
+            WorkKind::Script
         } else if is_cold {
             WorkKind::Small
         } else {

@@ -216,6 +216,20 @@ impl Member {
             || self.cancellation.is_cancelled()
     }
 
+    /// Whether the job has waited for its latches, and its client has given up. The job is then abandoned.
+    pub(super) fn has_waited_in_vain(&self) -> bool {
+        if self.runtime.is_none() {
+            return false;
+        }
+        self.cancellation.cancel_if_given_up();
+        self.cancellation.is_cancelled()
+    }
+
+    /// Whether the job has waited for its latches until after its deadline. A job that may block has its own timeout.
+    pub(super) fn is_overdue(&self) -> bool {
+        self.runtime.is_some() && self.position.is_none() && self.cancellation.is_overdue()
+    }
+
     /// Gives the job its result with a made-up receipt. Only planted bugs do this.
     pub(super) fn complete_unvalidated(self) {
         let first = SeqNo(1);

@@ -79,6 +79,33 @@ fn an_append_fills_each_page_that_it_enters_so_that_the_page_is_not_read() {
 }
 
 #[test]
+fn the_wait_of_a_record_includes_the_sync_during_which_it_arrived() {
+    let disk = SlowFs::new(Arc::new(mem()));
+    let fixture = fixture(disk.clone(), 1);
+    let (log, _) = open(&fixture.env, small(false)).unwrap();
+    // Returns the longest wait at the end of a sync of 2 s.
+    let slow_sync = |end, meanwhile: &dyn Fn()| {
+        disk.stop(DiskWait::Sync);
+        std::thread::scope(|scope| {
+            scope.spawn(|| log.sync_to(end).unwrap());
+            while disk.stopped_threads() == 0 {
+                std::thread::yield_now();
+            }
+            meanwhile();
+            fixture.clock.advance(Duration::from_secs(2));
+            let waited = log.longest_sync_wait();
+            disk.resume();
+            waited.as_secs()
+        })
+    };
+    let append = || log.append(1, &[b"record"]).unwrap();
+    assert_eq!(slow_sync(append(), &|| _ = append()), 2);
+    assert_eq!(slow_sync(log.appended(), &|| ()), 4);
+    assert_eq!(log.longest_sync_wait(), Duration::ZERO);
+    assert_eq!(slow_sync(append(), &|| ()), 2);
+}
+
+#[test]
 fn a_sync_that_waits_for_the_disk_is_reported() {
     let disk = SlowFs::new(Arc::new(mem()));
     let fixture = fixture(disk.clone(), 1);

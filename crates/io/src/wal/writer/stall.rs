@@ -21,6 +21,8 @@ const STALLED_WRITE_TIME: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(super) struct StallWatch {
     pub(super) sync_began: Option<Duration>,
+    /// The duration of the last sync, if records were appended during it. They have waited for up to that long.
+    pub(super) earlier_wait: Duration,
     /// The time at which appends were first seen to be blocked, and the end of the log at that time. If the end has
     /// moved since, appends have made progress.
     append_blocked: Option<(Duration, Lsn)>,
@@ -42,6 +44,15 @@ impl Log {
         let append_began = watch.append_blocked.map(|(since, _)| since);
         let oldest = watch.sync_began.into_iter().chain(append_began).min();
         oldest.map_or(Duration::ZERO, |began| now.saturating_sub(began))
+    }
+
+    /// How long the oldest record of the running sync may have waited. Zero if no sync is running.
+    pub fn longest_sync_wait(&self) -> Duration {
+        let watch = self.shared.stall_watch.lock();
+        let Some(began) = watch.sync_began else {
+            return Duration::ZERO;
+        };
+        watch.earlier_wait + self.shared.env.clock.monotonic().saturating_sub(began)
     }
 
     /// Whether an append holds the log's lock and has stalled, as it does on a frozen file system. Does not block. Call

@@ -92,8 +92,13 @@ impl Shared {
         let written = gathered.run();
         // `files` is empty if all filled segments were retired, in which case their data is durable elsewhere.
         let result = written.and_then(|()| files.iter().try_for_each(|file| file.sync_data()));
-        self.stall_watch.lock().sync_began = None;
-        let micros = self.env.clock.monotonic().saturating_sub(begin).as_micros() as u64;
+        let duration = self.env.clock.monotonic().saturating_sub(begin);
+        let has_newer_records = self.appended.load(Ordering::Acquire) > target.0;
+        let mut watch = self.stall_watch.lock();
+        watch.sync_began = None;
+        watch.earlier_wait = duration * u32::from(has_newer_records);
+        drop(watch);
+        let micros = duration.as_micros() as u64;
         let syncs = u64::from(!files.is_empty());
         self.syncs.fetch_add(syncs, Ordering::Relaxed);
         self.sync_micros.fetch_add(micros, Ordering::Relaxed);

@@ -30,7 +30,6 @@ impl Fixture {
         let settings = Settings {
             proto: "http",
             inspect: |head| FirstRequest {
-                class: Class::named(if head == b"other" { "other" } else { "test" }),
                 is_urgent: head == b"probe",
                 timeout: (head == b"hasty").then_some(LONG_GAP / 2),
             },
@@ -47,11 +46,14 @@ impl Fixture {
         }
     }
 
-    /// Lets the usual connections wait, and silent ones, until the clock advances.
+    /// Lets no connection start until the clock advances: clients are leaving, and the event loops are behind.
     fn close(&self) {
-        for class in ["test", "silent"] {
-            let kind = ConnectionKind::new(self.address.ip(), Class::named(class));
-            self.acceptor.pace.close(kind);
+        let mut pacer = self.acceptor.pace.pacer.lock();
+        let now = Instant::now();
+        pacer.record_cost(LONG_GAP);
+        pacer.record_departure(now);
+        while pacer.delay(now) <= Pacer::MAX_SLEEP {
+            pacer.begin_start(now);
         }
     }
 
@@ -66,7 +68,7 @@ impl Fixture {
         for _ in 0..2 * LIMIT {
             yield_now().await;
             self.acceptor.accept_batch().await;
-            self.acceptor.serve_line();
+            self.acceptor.serve_lane();
         }
         self.started.try_iter().collect()
     }
@@ -97,33 +99,29 @@ fn give_up(clients: &[&TcpStream]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_standing_backlog_refuses_clients_that_gave_up() {
+async fn a_client_that_gave_up_in_the_backlog_is_refused_and_one_that_closed_at_once_is_not() {
     let mut fixture = Fixture::new();
-    let mut served: Vec<_> = (0..BATCH).map(|_| fixture.send("get")).collect();
-    let mut late = fixture.send("get");
-    served.push(fixture.send("get"));
-    give_up(&[&served[0], &late]);
+    let served = [fixture.send("put"), fixture.send("get")];
+    served[0].shutdown(Shutdown::Write).unwrap();
+    let mut late = fixture.send("put");
+    give_up(&[&late]);
     assert_started(&fixture.run().await, &served);
     assert_refused(&mut late);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_probe_and_another_kind_pass_those_that_wait() {
+async fn a_probe_passes_those_that_wait() {
     let mut fixture = Fixture::new();
     fixture.close();
     let waiting = [fixture.send("get"), fixture.send("")];
     let probe = fixture.send("probe");
     let mut slow_probe = fixture.send("");
-    let other = fixture.send("other");
-    assert_started(&fixture.run().await, [&probe, &other]);
+    assert_started(&fixture.run().await, [&probe]);
     slow_probe.write_all(b"probe").unwrap();
-    tokio::time::advance(MAX_SLEEP).await;
+    tokio::time::advance(Pacer::MAX_SLEEP).await;
     assert_started(&fixture.run().await, [&slow_probe]);
     tokio::time::advance(LONG_GAP).await;
-    let started = fixture.run().await;
-    assert_eq!(started.len(), waiting.len());
-    // The time before a request must not count against its timeout.
-    assert!(started.iter().all(|accepted| accepted.arrived.is_none()));
+    assert_started(&fixture.run().await, &waiting);
 }
 
 #[tokio::test(start_paused = true)]

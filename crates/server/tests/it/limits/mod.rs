@@ -2,6 +2,8 @@
 
 mod buffers;
 mod connection_memory;
+#[cfg(target_os = "linux")]
+mod departed;
 mod memory;
 mod queue;
 mod rate;

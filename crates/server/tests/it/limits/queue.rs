@@ -2,7 +2,6 @@
 
 use firn_server::grpc::proto::RangeRequest;
 use firn_testkit::grpc::Rpc;
-use firn_testkit::http::Connection;
 use firn_testkit::resp::{Resp, encode};
 use firn_testkit::server::{Running, jam_queue};
 use serde_json::json;
@@ -49,35 +48,6 @@ async fn only_long_scans_wait_in_the_queue() {
     }
     drop(jam);
     assert_eq!(resp.reply().await.items().len(), KEYS);
-    server.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_the_connection_that_was_refused_gets_a_short_attempt() {
-    let (server, _resp) = loaded_server().await;
-    let jam = jam_queue(server.service.store().pool(), "default").await;
-    let address = server.address.to_string();
-    let requests = move || {
-        let mut refused = Connection::open(&address).unwrap();
-        let mut other = Connection::open(&address).unwrap();
-        let status = |connection: &mut Connection, prefix, headers| {
-            let target = format!("/v1/range?prefix={prefix}");
-            let reply = connection.request_with("GET", &target, headers, b"");
-            reply.unwrap().status
-        };
-        // A pause of the server may use up the timeout before the range joins the queue.
-        let hasty = "KV-Timeout: 100\r\n";
-        let is_shortened = (0..20).any(|_| {
-            assert_ne!(status(&mut refused, "k", hasty), 200);
-            status(&mut refused, "k0", hasty) != 200
-        });
-        assert!(is_shortened);
-        assert_eq!(status(&mut other, "k0", ""), 200);
-        assert_eq!(status(&mut refused, "k00", ""), 200);
-        assert_eq!(status(&mut refused, "k0", ""), 200);
-    };
-    tokio::task::spawn_blocking(requests).await.unwrap();
-    drop(jam);
     server.stop().await;
 }
 

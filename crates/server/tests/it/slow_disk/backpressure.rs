@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use firn_engine::Durability;
 use firn_io::Env;
 use firn_io::fs::slow::DiskWait;
 use firn_testkit::checks::atomicity::is_error;
@@ -125,4 +126,28 @@ async fn a_refusal_names_the_limit_and_ends_with_the_overload() {
     })
     .await;
     slow.assert_never_blocked("a refused write");
+}
+
+#[tokio::test]
+async fn a_write_is_refused_if_the_disk_is_further_behind_than_its_timeout() {
+    let slow = SlowServer::start_with_env(Env::os(2), |config| {
+        config.durability = Durability::Sync;
+    });
+    let slow = slow.await;
+    let address = slow.server.address;
+    slow.disk().stop(DiskWait::Sync);
+    let first = tokio::spawn(raw::request(address, "PUT", "/v1/keys/first", &[], b"1"));
+    let engine = slow.server.service.store().engine();
+    eventually("the disk is behind", async || {
+        engine.longest_sync_wait() > Duration::from_millis(500)
+    })
+    .await;
+    let hasty = [("kv-timeout", "500")];
+    let refused = raw::request(address, "PUT", "/v1/keys/hasty", &hasty, b"1").await;
+    assert_eq!(refused.json()["code"], "overloaded");
+
+    slow.disk().resume();
+    assert!(first.await.unwrap().status < 300);
+    let missing = raw::request(address, "GET", "/v1/keys/hasty", &[], b"").await;
+    assert_eq!(missing.status, 404);
 }

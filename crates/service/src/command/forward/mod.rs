@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_common::BoxFuture;
-use firn_common::cancellation::shielded;
+use firn_common::cancellation::{Cancellation, shielded};
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::execute::local::Origin;
@@ -75,7 +75,7 @@ pub(crate) struct Forwarder {
     pub(crate) slots: Slots,
     remote_waits: Semaphore,
     /// The requests of other nodes that may wait for data here, or run scripts.
-    pub(crate) waiting: Mutex<BTreeMap<RequestId, Arc<Unblock>>>,
+    pub(crate) waiting: Mutex<BTreeMap<RequestId, (Arc<Unblock>, Cancellation)>>,
 }
 
 impl Forwarder {
@@ -396,7 +396,16 @@ async fn call_leader(
             called = &mut call => called,
             // If the message is lost, the leader ends the wait by itself.
             () = unblock.wait() => {
-                let unblock = shielded(node.forward(wire::encode_unblock(id).into(), false));
+                let client = Cancellation::current();
+                if !request.may_wait() {
+                    client.cancel_if_given_up();
+                }
+                let message = if client.is_cancelled() && !request.may_wait() {
+                    wire::encode_cancel(id)
+                } else {
+                    wire::encode_unblock(id)
+                };
+                let unblock = shielded(node.forward(message.into(), false));
                 tokio::join!(biased; call, unblock).0
             }
         },

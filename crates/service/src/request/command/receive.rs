@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
+use firn_common::cancellation::Cancellation;
 use firn_common::{BoxFuture, tasks};
 use firn_redis::context::wait::Unblock;
 use firn_redis::execute::local::Origin;
@@ -90,22 +91,21 @@ impl Core {
         let message = message.slice_ref(unwrapped);
         let unblock = Arc::new(Unblock::default());
         let mut waiting = None;
+        let requests = &self.inner.forwarder.waiting;
         match wire::decode_header(&message) {
-            Header::Unblock(id) => {
-                self.inner
-                    .forwarder
-                    .waiting
-                    .lock()
-                    .get(&id)
-                    .inspect(|unblock| unblock.set());
+            header @ (Header::Unblock(id) | Header::Cancel(id)) => {
+                if let Some((unblock, client)) = requests.lock().get(&id) {
+                    if matches!(header, Header::Cancel(_)) {
+                        client.record_departure();
+                    }
+                    unblock.set();
+                }
                 return Box::pin(std::future::ready(Some(Bytes::new())));
             }
             Header::MayWait(id) => {
-                self.inner
-                    .forwarder
-                    .waiting
+                requests
                     .lock()
-                    .insert(id, Arc::clone(&unblock));
+                    .insert(id, (Arc::clone(&unblock), client.clone()));
                 waiting = Some(id);
             }
             Header::Other => {}
@@ -183,13 +183,15 @@ impl Core {
             is_from_other_node: true,
             ..Origin::default()
         };
-        // Register a script's request, so that the sender can report that its client has left. A slow script is then
-        // not retried for nobody.
+        // Register a script's request, so that the sender can report that its client has left. The script then
+        // does not run for nobody.
         let has_script = request.commands().scripts().next().is_some();
         let script_id = delivery.id.filter(|_| has_script);
         let waiting = &self.inner.forwarder.waiting;
         if let Some(id) = script_id {
-            waiting.lock().insert(id, Arc::clone(unblock));
+            waiting
+                .lock()
+                .insert(id, (Arc::clone(unblock), Cancellation::current()));
         }
         let request = Arc::new(request);
         let answer = self
