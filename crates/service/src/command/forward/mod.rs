@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_common::BoxFuture;
-use firn_common::cancellation::{Cancellation, shielded};
+use firn_common::cancellation::{Cancellation, MIN_GIVE_UP_TIME, shielded};
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::CommandError;
 use firn_redis::execute::local::Origin;
@@ -74,7 +74,7 @@ pub(crate) struct Forwarder {
     redis: Arc<Redis>,
     pub(crate) slots: Slots,
     remote_waits: Semaphore,
-    /// The requests of other nodes that may wait for data here, or run scripts.
+    /// The requests of other nodes that are running here.
     pub(crate) waiting: Mutex<BTreeMap<RequestId, (Arc<Unblock>, Cancellation)>>,
 }
 
@@ -389,27 +389,30 @@ async fn call_leader(
         message = client.wrap(&WITH_CLIENT, &message);
     }
     let mut call = node.forward(message.into(), may_be_slow);
+    let Some(id) = delivery.id else {
+        return call.await;
+    };
     let may_be_ended = request.may_wait() || request.commands().scripts().next().is_some();
-    match delivery.id {
-        Some(id) if may_be_ended => tokio::select! {
-            biased;
-            called = &mut call => called,
-            // If the message is lost, the leader ends the wait by itself.
-            () = unblock.wait() => {
-                let client = Cancellation::current();
-                if !request.may_wait() {
-                    client.cancel_if_given_up();
-                }
-                let message = if client.is_cancelled() && !request.may_wait() {
-                    wire::encode_cancel(id)
-                } else {
-                    wire::encode_unblock(id)
-                };
-                let unblock = shielded(node.forward(message.into(), false));
-                tokio::join!(biased; call, unblock).0
-            }
-        },
-        _ => call.await,
+    let message = tokio::select! {
+        biased;
+        called = &mut call => return called,
+        () = until_given_up(), if !request.may_wait() => wire::encode_cancel(id),
+        () = unblock.wait(), if may_be_ended => wire::encode_unblock(id),
+    };
+    // If the message is lost, the leader ends a wait by itself.
+    let ending = shielded(node.forward(message.into(), false));
+    tokio::join!(biased; call, ending).0
+}
+
+/// Resolves once the client has given up. The leader cannot see that, so it would run the request for nobody.
+async fn until_given_up() {
+    loop {
+        tokio::time::sleep(MIN_GIVE_UP_TIME).await;
+        let client = Cancellation::current();
+        client.cancel_if_given_up();
+        if client.is_cancelled() {
+            return;
+        }
     }
 }
 

@@ -183,12 +183,11 @@ impl Core {
             is_from_other_node: true,
             ..Origin::default()
         };
-        // Register a script's request, so that the sender can report that its client has left. The script then
-        // does not run for nobody.
-        let has_script = request.commands().scripts().next().is_some();
-        let script_id = delivery.id.filter(|_| has_script);
+        // Register the request, so that the sender can report that its client has left. One that may wait is registered
+        // already.
+        let new_id = delivery.id.filter(|_| !request.may_wait());
         let waiting = &self.inner.forwarder.waiting;
-        if let Some(id) = script_id {
+        if let Some(id) = new_id {
             waiting
                 .lock()
                 .insert(id, (Arc::clone(unblock), Cancellation::current()));
@@ -198,7 +197,7 @@ impl Core {
             .redis()
             .execute_here(&caller, &request, origin, unblock);
         let answer = answer.await;
-        if let Some(id) = script_id {
+        if let Some(id) = new_id {
             waiting.lock().remove(&id);
         }
         answer
