@@ -48,8 +48,6 @@ impl Class {
 pub enum Stop {
     /// The line never refuses the request. If its client has given up, the request finds its flag cancelled.
     Never,
-    /// Like `Never`, but the request may also be cancelled after it has begun, and then stops.
-    WhenCancelled,
     /// The request is refused if it cannot begin before its deadline, or before its client gives up.
     AtDeadline,
     /// The request has no side effects. It is stopped at its deadline or when its client disconnects, even if it has
@@ -187,17 +185,16 @@ impl Request {
         has_begun: bool,
         last_heard: impl FnOnce() -> Option<LastHeard>,
     ) -> Option<Refusal> {
-        let may_refuse = matches!(self.stop, Stop::AtDeadline | Stop::WhenUnwanted);
+        let may_refuse = self.stop != Stop::Never;
         if may_refuse && !has_begun && now >= self.refused_at() {
             return Some(Refusal::TooLate);
         }
         if self.stop == Stop::WhenUnwanted {
             return self.refusal_of_read(now, has_begun, last_heard());
         }
-        let may_cancel = !has_begun || self.stop == Stop::WhenCancelled;
         let has_left =
             || last_heard().is_some_and(has_given_up) || self.client.has_left_elsewhere();
-        if !may_cancel || !has_left() {
+        if has_begun || !has_left() {
             return None;
         }
         self.client.record_departure();

@@ -49,8 +49,6 @@ pub enum WorkKind {
     Read(Class),
     /// Work that is queued like a read, but is never refused or stopped.
     Other(Class),
-    /// Like `Other`, for a script whose writes are discarded if it is cancelled. It is then stopped.
-    Script,
     /// Like `Other`, for a later step of a read. It goes before the reads that have not begun.
     Continue(Class),
 }
@@ -64,7 +62,6 @@ impl WorkKind {
             }
             Self::Write => Request::current(Class::named("write"), Stop::Never),
             Self::Read(class) => Request::current(class, Stop::WhenUnwanted),
-            Self::Script => Request::current(Class::named("script"), Stop::WhenCancelled),
             Self::Other(class) | Self::Continue(class) => Request::current(class, Stop::Never),
         };
         request.continues = matches!(self, Self::Continue(_));

@@ -314,12 +314,8 @@ impl Running {
     }
 
     fn is_wanted(&self) -> bool {
-        let request = &self.state.request;
-        match request.stop {
-            Stop::Never | Stop::AtDeadline => true,
-            Stop::WhenCancelled => !request.client.is_cancelled(),
-            Stop::WhenUnwanted => self.state.is_awaited.load(Ordering::Relaxed),
-        }
+        self.state.request.stop != Stop::WhenUnwanted
+            || self.state.is_awaited.load(Ordering::Relaxed)
     }
 
     fn end_slice(&self, cpus: &mut Cpus<Waker>, id: Id) {

@@ -15,6 +15,7 @@ use crate::backend::cold::ColdRetries;
 use crate::backend::expiry::RETRY_LIMIT;
 use crate::backend::write::{INLINE_WRITE_BYTES, Receipt, WriteMode};
 use crate::error::{Error, RETRY_LATER_MS, Result};
+use crate::line::Class;
 use crate::pool::WorkKind;
 use crate::txn::attempt::{Abort, Attempt};
 use crate::txn::executor::{Executor, Latched};
@@ -428,7 +429,7 @@ impl JobGroup {
         let slow = attempt.pending.front_mut().filter(|_| self.is_slow);
         let mut reply = slow.and_then(|member| member.reply.take());
         let kind = if self.is_slow {
-            WorkKind::Script
+            WorkKind::Other(Class::named("script"))
         } else if is_cold {
             WorkKind::Small
         } else {

@@ -68,10 +68,10 @@ fn recovers(
 #[test]
 fn each_kind_of_work_recovers_from_a_pause() {
     let mut habits = vec![Habit {
-        work: Work::Transaction,
+        work: Work::Script,
         ..SMALL
     }];
-    for work in [Work::Inline, Work::Read, Work::Script] {
+    for work in [Work::Inline, Work::Read] {
         habits.extend([SMALL, LARGE].map(|size| Habit { work, ..size }));
     }
     for habit in habits {
@@ -125,14 +125,9 @@ fn goodput(habit: Habit, load: f64, without: Option<Rule>) -> f64 {
 
 #[test]
 fn an_overloaded_line_answers_most_of_its_capacity_in_time() {
-    for (work, states_timeout) in [
-        (Work::Read, false),
-        (Work::Read, true),
-        (Work::Script, false),
-    ] {
+    for states_timeout in [false, true] {
         for (load, least) in [(1.5, 0.6), (3.0, 0.7)] {
             let habit = Habit {
-                work,
                 states_timeout,
                 ..LARGE
             };

@@ -30,10 +30,8 @@ pub(super) enum Work {
     Inline,
     /// In the line. It can be stopped at any time.
     Read,
-    /// In the line. It is stopped only if its client gives up.
-    Script,
     /// In the line. Once it has begun, it runs to its end.
-    Transaction,
+    Script,
     /// On the disk.
     Write,
 }
@@ -223,8 +221,7 @@ impl World {
         let connection = Cancellation::of_client(|| false).with_deadline(deadline);
         record_user(&connection, habit.user);
         let stop = match habit.work {
-            Work::Script => Stop::WhenCancelled,
-            Work::Transaction => Stop::Never,
+            Work::Script => Stop::Never,
             _ => Stop::WhenUnwanted,
         };
         let is_on_new_connection = self.idle_connections == 0;
@@ -305,7 +302,7 @@ impl World {
                     self.disk.append(number, habit.cost);
                 }
             }
-            Work::Read | Work::Script | Work::Transaction => {
+            Work::Read | Work::Script => {
                 self.calls[number].id = Some(self.line.join(&call.request, number));
                 self.schedule_check(number);
             }
