@@ -3,6 +3,9 @@
 //! A lane that keeps up drops nothing, so it serves in order. Under overload its oldest requests are about to time out,
 //! and are dropped. It then serves the newest ones, which still have all of their time. No estimate is needed for that,
 //! and one client that gives up changes the order only once.
+//!
+//! Beyond twice the capacity there are always such turns, so a patient request would starve. But it shows itself by
+//! outliving a younger request. It then goes next.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +16,8 @@ pub struct Lane<T> {
     last_ticket: u64,
     /// How often the newest request goes next. At most the number that wait, so the turns end with the overload.
     newest_turns: usize,
+    /// The ticket of the last request that was dropped, until the next one is served.
+    last_dropped: u64,
 }
 
 impl<T> Default for Lane<T> {
@@ -21,6 +26,7 @@ impl<T> Default for Lane<T> {
             waiting: BTreeMap::new(),
             last_ticket: 0,
             newest_turns: 0,
+            last_dropped: 0,
         }
     }
 }
@@ -41,7 +47,9 @@ impl<T> Lane<T> {
 
     /// Takes the request that is served next.
     pub fn pop(&mut self) -> Option<T> {
-        let next = if self.newest_turns > 0 {
+        let (&oldest, _) = self.waiting.first_key_value()?;
+        let is_oldest_patient = oldest < std::mem::take(&mut self.last_dropped);
+        let next = if self.newest_turns > 0 && !is_oldest_patient {
             self.newest_turns -= 1;
             self.waiting.pop_last()
         } else {
@@ -61,8 +69,13 @@ impl<T> Lane<T> {
         self.newest_turns += 1;
     }
 
-    pub(super) fn remove(&mut self, ticket: u64) {
+    /// Forgets a request, whether or not it still waits.
+    pub(super) fn remove(&mut self, ticket: u64, is_dropped: bool) {
         self.waiting.remove(&ticket);
+        if is_dropped {
+            self.last_dropped = ticket;
+            self.record_drop();
+        }
     }
 }
 

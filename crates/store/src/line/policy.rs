@@ -59,12 +59,12 @@ impl Share {
         }
     }
 
-    fn remove<T>(&mut self, id: Id, member: &Member<T>) {
+    fn remove<T>(&mut self, id: Id, member: &Member<T>, is_dropped: bool) {
         self.requests -= 1;
         self.begun -= usize::from(member.counts_as_begun);
         self.paused.retain(|paused| *paused != id);
         if let Some(ticket) = member.ticket {
-            self.lane.remove(ticket);
+            self.lane.remove(ticket, is_dropped);
         }
     }
 
@@ -221,7 +221,7 @@ impl<T> Line<T> {
         if member.cost < QUANTA[member.key.level] {
             return share.paused.push_front(id);
         }
-        share.remove(id, member);
+        share.remove(id, member, false);
         member.key.level = (member.key.level + 1).min(QUANTA.len() - 1);
         member.cost = Duration::ZERO;
         user.share(member.key).add(id, member);
@@ -235,11 +235,9 @@ impl<T> Line<T> {
         self.begun -= usize::from(member.counts_as_begun);
         self.waiting -= usize::from(member.waker.is_some());
         let share = user.share(member.key);
-        share.remove(id, &member);
         // Work that cannot be refused is dropped too: it finds that it is cancelled, and ends at once.
-        if is_refused || member.request.client.is_cancelled() {
-            share.lane.record_drop();
-        }
+        let is_dropped = is_refused || member.request.client.is_cancelled();
+        share.remove(id, &member, is_dropped);
         if share.requests == 0 {
             self.forget_idle();
         }

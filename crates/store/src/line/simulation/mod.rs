@@ -164,6 +164,22 @@ fn a_patient_burst_is_served() {
 }
 
 #[test]
+fn a_patient_client_is_served_among_hasty_ones() {
+    for states_timeout in [false, true] {
+        let mut world = world_with(1, PATIENT_LOOP);
+        let hasty = Habit {
+            states_timeout,
+            ..LARGE
+        };
+        world.add_arrivals(Duration::ZERO..PATIENT_LOOP.loops_until, 3.0, hasty);
+        world.run();
+        let own = world.calls.iter().filter(|call| call.client == 0);
+        let longest = own.map(|call| call.latency.unwrap()).max().unwrap();
+        assert!(longest < seconds(3), "{longest:?}");
+    }
+}
+
+#[test]
 fn a_burst_of_new_connections_is_served_beside_busy_ones() {
     let get = Habit {
         work: Work::Inline,
