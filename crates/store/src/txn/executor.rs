@@ -121,7 +121,7 @@ impl<J: Job> Running<'_, J> {
         let lost = || match self.executor.pool.lost_job() {
             // The job's thread may have stopped after submitting the writes, so their outcome is unknown.
             error if error.code == Code::ShuttingDown => unacknowledged(None),
-            _ if cancellation::is_cancelled() => client_left(),
+            _ if cancellation::is_cancelled() => self.executor.client_left(),
             error => error,
         };
         let (job, receipt) = (&mut self.result).await.map_err(|_| lost())??;
@@ -239,6 +239,14 @@ impl Executor {
         }
     }
 
+    /// The refusal of a cancelled request. A single server has no leader to wait for, so it was too busy.
+    fn client_left(&self) -> Error {
+        match self.store.node() {
+            Some(_) => client_left(),
+            None => Error::new(Code::Overloaded, client_left().detail),
+        }
+    }
+
     /// On a single server, refuses a `sync` write if the disk is further behind than the write's timeout, or than
     /// `limits.write_delay`.
     #[inline]
@@ -277,7 +285,7 @@ impl Executor {
         }
         loop {
             if cancellation::is_cancelled() {
-                return Err(client_left());
+                return Err(self.client_left());
             }
             let pending = match self.begin_write(batch, mode).await {
                 Err(error) if is_overload(&error) => {

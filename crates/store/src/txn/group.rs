@@ -308,7 +308,10 @@ impl JobGroup {
                     }
                 }
                 // The next attempt leaves out the jobs that are cancelled.
-                Err(error) if error.code == Code::NoLeader && cancellation.is_cancelled() => {
+                Err(error)
+                    if matches!(error.code, Code::NoLeader | Code::Overloaded)
+                        && cancellation.is_cancelled() =>
+                {
                     if is_past_deadline() {
                         return Err(error);
                     }
