@@ -382,7 +382,7 @@ settings! {
          3/8 of the process's memory limit, at most 1000."
         limits.watches count_or_auto;
     "limits.write_delay" "FIRN_LIMITS_WRITE_DELAY" "--limits-write-delay" "DURATION" "5s"
-        "Maximum time that a write stall may delay a write before it is rejected as overloaded."
+        "Maximum time that a write stall or a slow disk may delay writes before they are rejected as overloaded."
         write_delay time;
     "limits.connections" "FIRN_LIMITS_CONNECTIONS" "--limits-connections" "COUNT" "auto"
         "Maximum number of open connections. Further ones get status 503 and are closed. auto is one for each 64KiB of \

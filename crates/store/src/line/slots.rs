@@ -163,9 +163,8 @@ mod tests {
         );
         sleep(Duration::from_secs(600)).await;
         drop(held);
-        // The refusal has given the newest request a turn.
-        unstoppable.await.unwrap().unwrap();
         patient.await.unwrap().unwrap();
+        unstoppable.await.unwrap().unwrap();
         assert_eq!(take_all(&slots).len(), 1);
     }
 
