@@ -56,18 +56,19 @@ async fn a_put_that_has_waited_in_its_socket() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_script_that_has_waited_for_a_cpu() {
-    const SLOW_SCRIPT: &str = "for i = 1, 1e7 do end return redis.call('INCR', KEYS[1])";
+    const SLOW_SCRIPT: &[u8] = b"for i = 1, 1e7 do end return redis.call('INCR', KEYS[1])";
+    let script = |key: &[u8]| encode(&[b"EVAL", SLOW_SCRIPT, b"1", key]);
     let server = Running::start().await;
     let address = server.resp.unwrap();
     let pool = server.service.store().pool();
     let jam = jam_queue(pool, "default").await;
-    let late = send(address, &encode(&["EVAL", SLOW_SCRIPT, "1", "late"]));
+    let late = send(address, &script(b"late"));
     eventually("the first script waits", async || {
         pool.queue_stats().waiting == 1
     })
     .await;
     give_up(&late);
-    let brief = send(address, &encode(&["EVAL", SLOW_SCRIPT, "1", "brief"]));
+    let brief = send(address, &script(b"brief"));
     close(&brief);
     eventually("both scripts wait", async || {
         pool.queue_stats().waiting == 2
