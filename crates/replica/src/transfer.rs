@@ -326,14 +326,14 @@ impl Sender {
                 offset = next;
                 if in_flight.len() >= self.options.in_flight.max(1)
                     && let Some(oldest) = in_flight.pop_front()
-                    && !oldest.is_accepted(to, snapshot).await?
+                    && !oldest.await_answer(to, snapshot).await?
                 {
                     return Ok(Sent::OfferAgain);
                 }
             }
         }
         for chunk in in_flight {
-            if !chunk.is_accepted(to, snapshot).await? {
+            if !chunk.await_answer(to, snapshot).await? {
                 return Ok(Sent::OfferAgain);
             }
         }
@@ -376,7 +376,7 @@ struct SentChunk<'f> {
 
 impl SentChunk<'_> {
     /// Whether the receiver accepted the chunk. `Ok(false)` means that a new offer may help. Releases a complete file.
-    async fn is_accepted(
+    async fn await_answer(
         self,
         to: &Peer,
         snapshot: &mut Snapshot,
