@@ -95,7 +95,7 @@ async fn a_request_round_trips() {
         ("ada", &["-get".to_owned()][..], delivery)
     );
     assert!(matches!(decode_header(&bytes), Header::MayWait(_)));
-    let waiting = id.unwrap();
+    let waiting = Slots::default().take().request_id(|| 7);
     assert!(matches!(
         decode_header(&encode_unblock(waiting)),
         Header::Unblock(_)
