@@ -54,10 +54,10 @@
 //! Module order, bottom first (a module uses only modules before it in this list): `planted`, `sim_control`,
 //! `batching`, `time`, `clock_offset`, `codec`, `types`, `log_retention`, `outcome`, `request_id`, `receipts`,
 //! `observation`, `condition_keys`, `index_marks`, `shard`, `full_disk`, `command`, `history`, `digest`, `comparison`,
-//! `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`, `version_gap`, `machine`, `adopt`,
-//! `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`, `raft::election_backoff`,
-//! `raft::log`, `raft::machine`, `raft::learners`, `raft::lease`, `raft::snapshot_transfers`, `raft::net`,
-//! `replicator`, `node`.
+//! `message`, `error`, `log_store`, `data_dir`, `check`, `change_index`, `version_gap`, `snapshot`, `machine`,
+//! `adopt`, `transport`, `transfer`, `raft::watch`, `raft::rt`, `raft::config`, `raft::errors`,
+//! `raft::election_backoff`, `raft::log`, `raft::machine`, `raft::learners`, `raft::lease`,
+//! `raft::snapshot_transfers`, `raft::net`, `replicator`, `node`.
 
 #![deny(missing_docs)]
 
