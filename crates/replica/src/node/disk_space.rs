@@ -101,7 +101,7 @@ impl DiskSpace {
         self.cluster_limit.get() == 0
     }
 
-    /// Whether this node has no space for puts, for now or for good.
+    /// Whether this node has no space for puts: it is making room, or its disk is full.
     pub(super) fn is_at_limit(&self) -> bool {
         self.local_limit.get() <= MAKING_ROOM
     }

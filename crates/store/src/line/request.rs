@@ -163,7 +163,7 @@ impl Request {
             .map_or(0, |connection| connection.lock().user)
     }
 
-    /// When it is refused, unless it has begun or may not be.
+    /// When it is refused, if it has not begun by then and [`Stop`] allows a refusal.
     pub(super) fn refused_at(&self) -> Instant {
         let timeout = self
             .client

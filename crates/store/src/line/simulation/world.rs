@@ -250,7 +250,8 @@ impl World {
 
     fn accept(&mut self) {
         loop {
-            let (calls, now) = (&self.calls, self.now);
+            let calls = &self.calls;
+            let now = self.now;
             let may_drop = self.follows(Rule::DropUnawaited);
             let has_left = |call: &usize| may_drop && has_given_up(calls[*call].last_heard(now));
             if self.acceptor.pop_oldest_if(has_left).is_none() {
