@@ -16,6 +16,8 @@
 //!                                  └────► refused, if its client gives up or its deadline is near
 //! ```
 //!
+//! - Refusing a connection costs about as much as a get, so a flood can outrun the acceptor. While the backlog hands
+//!   out clients that have given up, it is shortened. The kernel then drops the excess, and the rest are fresh.
 //! - Health probes (in RESP, `PING`), `/metrics` and `/v1/cluster` are *urgent*. TLS hides them from the acceptor. A
 //!   connection that has sent nothing yet gets up to 4 ms to do so before it is queued.
 //! - A refusal is a fixed `overloaded` reply, for which the request is not parsed. With TLS, or in a flood of
@@ -55,10 +57,13 @@ use tokio::time::Instant;
 
 use crate::net::listen::{AcceptErrors, Admission, ConnectionLimiter, set_options};
 use crate::net::pace::{Pace, Start};
+use crate::net::socket::BACKLOG;
 use crate::telemetry::metrics::Metrics;
 
 /// The most connections that one pass of the loop accepts.
 const BATCH: usize = 32;
+/// The length of the kernel's backlog while the acceptor cannot keep up.
+const SHORT_BACKLOG: u32 = 128;
 /// How many bytes the acceptor peeks at: enough for the request line and the headers of a usual request.
 const HEAD_BYTES: usize = 2 << 10;
 /// The most input that is read and discarded before a refusal. If a request is longer, its client may see a TCP reset
@@ -188,6 +193,8 @@ struct Acceptor {
     pace: Arc<Pace>,
     /// Whether the last pass has left connections in the backlog. Refusals are then not sent, which halves their cost.
     is_flooded: bool,
+    /// Set while the kernel's backlog is short: when it gets its usual length again.
+    short_backlog_until: Option<Instant>,
     /// Connections that have sent no bytes yet, each with the time at which it is queued even without any.
     silent: VecDeque<(Instant, Accepted)>,
     lane: Lane<Waiting>,
@@ -211,6 +218,7 @@ impl Acceptor {
             errors: AcceptErrors::default(),
             pace: Pace::new(cpus as u32),
             is_flooded: false,
+            short_backlog_until: None,
             silent: VecDeque::new(),
             lane: Lane::default(),
         })
@@ -247,6 +255,10 @@ impl Acceptor {
 
     /// Accepts up to `BATCH` connections. Returns whether more may be waiting in the backlog.
     async fn accept_batch(&mut self) -> bool {
+        let is_over = |until: &mut Instant| Instant::now() >= *until;
+        if self.short_backlog_until.take_if(is_over).is_some() {
+            self.set_backlog(BACKLOG);
+        }
         for turn in 0..BATCH {
             let Poll::Ready((listener, accepted)) = self.try_accept(turn) else {
                 return false;
@@ -278,6 +290,10 @@ impl Acceptor {
 
     async fn receive(&mut self, stream: TcpStream, peer: SocketAddr, listener: usize) {
         if has_client_given_up(&stream) {
+            let until = Instant::now() + Pacer::LEAVING_PERIOD;
+            if self.is_flooded && self.short_backlog_until.replace(until).is_none() {
+                self.set_backlog(SHORT_BACKLOG);
+            }
             return self.refuse(&stream);
         }
         if let Err(error) = stream.set_nonblocking(true) {
@@ -301,6 +317,15 @@ impl Acceptor {
         } else {
             self.silent
                 .push_back((Instant::now() + Pacer::MAX_SLEEP, accepted));
+        }
+    }
+
+    /// Changes how many connections the kernel queues. Those that it has queued already stay.
+    fn set_backlog(&self, length: u32) {
+        for listener in &self.listeners {
+            if let Err(error) = socket2::SockRef::from(listener).listen(length.cast_signed()) {
+                tracing::warn!(%error, "cannot change the length of the listen backlog");
+            }
         }
     }
 

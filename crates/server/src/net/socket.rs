@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use tokio::net::{TcpListener, TcpSocket};
 
 /// Maximum number of connections waiting to be accepted.
-const BACKLOG: u32 = 4_096;
+pub(super) const BACKLOG: u32 = 4_096;
 
 /// A bound socket, which may or may not be listening yet.
 #[derive(Debug)]

@@ -20,8 +20,6 @@ const MAX_STARTING_PER_CPU: u32 = 32;
 const MAX_STARTING_TIME: Duration = Duration::from_millis(12);
 /// While the event loops are behind, new connections get `1 / START_SHARE_DIVISOR` of the loops' time.
 const START_SHARE_DIVISOR: u32 = 8;
-/// Connections are paced for this long after a client has left.
-const LEAVING_PERIOD: Duration = Duration::from_secs(3);
 /// The cost of a start is an exponential moving average, in which the latest sample has the weight `1 / COST_SAMPLES`.
 const COST_SAMPLES: u32 = 16;
 
@@ -40,6 +38,8 @@ pub struct Pacer {
 impl Pacer {
     /// The longest sleep of the acceptor. It is also the most time by which a late acceptor may catch up on starts.
     pub const MAX_SLEEP: Duration = Duration::from_millis(4);
+    /// Connections are paced for this long after a client has left.
+    pub const LEAVING_PERIOD: Duration = Duration::from_secs(3);
 
     /// The pacer of a server with that many CPUs.
     pub fn new(cpus: u32, now: Instant) -> Self {
@@ -69,7 +69,7 @@ impl Pacer {
 
     /// Records that a client has left without its reply, or that its connection was refused.
     pub fn record_departure(&mut self, now: Instant) {
-        self.leaving_until = now + LEAVING_PERIOD;
+        self.leaving_until = now + Self::LEAVING_PERIOD;
     }
 
     /// Counts a connection that is passed to an event loop.
@@ -109,7 +109,7 @@ mod tests {
         }
         assert!(!pacer.delay(now).is_zero());
 
-        let later = now + LEAVING_PERIOD;
+        let later = now + Pacer::LEAVING_PERIOD;
         for _ in 0..10_000 {
             assert!(pacer.delay(later).is_zero());
             pacer.begin_start(later);

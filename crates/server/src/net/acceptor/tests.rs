@@ -5,6 +5,7 @@ use std::sync::mpsc::{Receiver, channel};
 
 use firn_engine::Db;
 use firn_io::Env;
+use socket2::{Domain, Socket, Type};
 use tokio::task::yield_now;
 
 use super::*;
@@ -158,4 +159,33 @@ async fn waiting_connections_count_against_the_limit_and_keep_no_probe_out() {
     tokio::time::advance(LONG_GAP).await;
     let started = fixture.run().await;
     assert_eq!(started.len(), LIMIT as usize);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_is_short_for_a_while_after_a_flood_of_clients_that_gave_up() {
+    let beyond_short = SHORT_BACKLOG as usize + BATCH;
+    let mut fixture = Fixture::new();
+    let stale = fixture.send("get");
+    give_up(&[&stale]);
+    fixture.acceptor.is_flooded = true;
+    assert_started(&fixture.run().await, []);
+
+    let address = fixture.address;
+    let begin_connecting = |_| {
+        let client = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        client.set_nonblocking(true).unwrap();
+        // The result is "in progress", whether or not the backlog has room.
+        drop(client.connect(&address.into()));
+        client
+    };
+    let flood: Vec<_> = (0..beyond_short).map(begin_connecting).collect();
+    assert!(flood.iter().any(|client| client.peer_addr().is_err()));
+    drop(flood);
+    while fixture.acceptor.listeners[0].get_ref().accept().is_ok() {}
+
+    tokio::time::advance(Pacer::LEAVING_PERIOD).await;
+    fixture.run().await;
+    let connect = |_| TcpStream::connect_timeout(&address, LONG_GAP);
+    let burst: io::Result<Vec<_>> = (0..beyond_short).map(connect).collect();
+    assert_eq!(burst.unwrap().len(), beyond_short);
 }
