@@ -87,7 +87,6 @@ impl Attempt {
     pub(super) fn recycle(mut self: Box<Self>) {
         self.txn.clear();
         self.is_single_step = false;
-        self.newest_turns = 0;
         SPARE.set(Some(self));
     }
 

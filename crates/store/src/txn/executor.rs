@@ -64,6 +64,8 @@ pub(super) struct Latched {
     executor: Arc<Executor>,
     keys: Vec<u64>,
     is_started: bool,
+    /// How often the newest job goes first. One group passes this on to the next, as if they shared a lane.
+    pub(super) newest_turns: usize,
 }
 
 impl Drop for Latched {
@@ -85,7 +87,8 @@ impl Drop for Latched {
                 continue;
             };
             let executor = Arc::clone(&self.executor);
-            let latched = self.executor.latched(next_keys);
+            let mut latched = self.executor.latched(next_keys);
+            latched.newest_turns = self.newest_turns.min(members.len());
             // Spawn on the runtime of a caller that is still waiting, because that runtime cannot have shut down.
             runtime.spawn(async move {
                 JobGroup::new(executor, members, Some(latched.start()))
@@ -236,6 +239,7 @@ impl Executor {
             executor: Arc::clone(self),
             keys,
             is_started: false,
+            newest_turns: 0,
         }
     }
 
@@ -462,5 +466,53 @@ async fn follow(weak: Weak<Executor>) -> Option<()> {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    /// Adds its name to a list.
+    struct Named(char, Arc<Mutex<String>>);
+
+    impl Job for Named {
+        fn step(&mut self, _: &mut Txn, _: bool) -> JobStep {
+            self.1.lock().push(self.0);
+            JobStep::Done
+        }
+    }
+
+    #[tokio::test]
+    async fn a_drop_in_one_group_gives_the_newest_job_of_the_next_group_a_turn() {
+        const KEY: u64 = 1;
+        let store = crate::testing::store().unwrap();
+        let executor = store.executor();
+        let order = Arc::default();
+        let options = JobOptions {
+            durability: Durability::Buffered,
+            is_fresh: true,
+            is_slow: false,
+            waits_since_ms: None,
+            is_forwarded: false,
+        };
+        let start = |name| {
+            let job = Box::new(Named(name, Arc::clone(&order)));
+            executor.start(job, vec![KEY], options)
+        };
+        assert!(executor.latches.lock().try_acquire(&[KEY]));
+        let holder = executor.latched(vec![KEY]).start();
+        let hasty = Cancellation::default().with_deadline(Some(Instant::now()));
+        let mut overdue = hasty.scope(async { start('a') }).await;
+        drop(holder);
+        let next_group = ['b', 'c', 'd'].map(start);
+
+        assert!(overdue.finished().await.is_err());
+        for mut running in next_group {
+            assert!(running.finished().await.is_ok());
+        }
+        assert_eq!(*order.lock(), "dbc");
     }
 }

@@ -82,6 +82,7 @@ impl JobGroup {
     ) -> Self {
         let mut attempt = Attempt::new();
         attempt.pending.extend(members);
+        attempt.newest_turns = latched.as_ref().map_or(0, |latched| latched.newest_turns);
         Self {
             executor,
             attempt,
@@ -148,21 +149,20 @@ impl JobGroup {
         self.settle(outcome);
         self.refusals = 0;
         self.upkeep = Upkeep::Allowed;
+        // A reply that comes too late counts as a drop. Otherwise every job could begin just before its client leaves,
+        // and end just after.
+        let is_too_late = |member: &&Member| member.is_overdue() || member.has_waited_in_vain();
+        self.attempt.newest_turns += self.attempt.done.iter().filter(is_too_late).count();
         let is_over = self.attempt.pending.is_empty();
-        if is_over {
-            // Release the latches before replying, so that the queued jobs start before these clients' next commands.
-            self.latched = None;
+        // Release the latches before replying, so that the queued jobs start before these clients' next commands.
+        if let Some(mut latched) = self.latched.take_if(|_| is_over) {
+            latched.newest_turns = self.attempt.newest_turns;
         }
         if !self.attempt.recheck.is_empty() {
             self.executor
                 .recheck(std::mem::take(&mut self.attempt.recheck));
         }
         for member in self.attempt.done.drain(..) {
-            // A reply that comes too late counts as a drop. Otherwise every job could begin just before its client
-            // leaves, and end just after.
-            if !is_over && (member.is_overdue() || member.has_waited_in_vain()) {
-                self.attempt.newest_turns += 1;
-            }
             member.complete(outcome.clone().map(Some));
         }
         if !is_over {
