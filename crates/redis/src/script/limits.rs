@@ -28,8 +28,9 @@ pub(crate) const OUT_OF_MEMORY: &str = "not enough memory";
 
 /// Largest heap of an interpreter.
 pub(crate) const MAX_HEAP_BYTES: usize = 256 << 20;
-/// Longest run in a shared tier.
-const SHARED_TIMEOUT: Duration = Duration::from_millis(20);
+/// A run in a shared tier ends when this time has passed twice. The first time may have been a pause of the process,
+/// as under a CPU quota, and a restart would repeat the work of all jobs in the attempt.
+const SHARED_TIMEOUT: Duration = Duration::from_millis(10);
 /// Maximum work units in a shared tier, about a millisecond. A short timeout alone would restart scripts whenever the
 /// machine is busy, and make it busier.
 const SHARED_WORK: usize = 20_000;
@@ -83,6 +84,8 @@ struct Run {
     tier: Tier,
     clock: Arc<dyn Clock>,
     deadline: Duration,
+    /// Whether the deadline of a shared tier has passed once.
+    was_late: bool,
     /// The error reply if the script times out in the last tier.
     timeout_reply: &'static str,
     killed: Arc<AtomicBool>,
@@ -91,6 +94,16 @@ struct Run {
 }
 
 impl Run {
+    /// Returns whether the run still has time.
+    fn check_time(&mut self) -> bool {
+        let now = self.clock.monotonic();
+        if now >= self.deadline && self.tier != Tier::Dedicated && !self.was_late {
+            self.was_late = true;
+            self.deadline = now + SHARED_TIMEOUT;
+        }
+        now < self.deadline
+    }
+
     fn max_heap_bytes(&self) -> usize {
         (self.first_heap_bytes + self.tier.headroom()).min(MAX_HEAP_BYTES)
     }
@@ -125,8 +138,8 @@ impl State {
 
     #[cold]
     fn check(&self) -> bool {
-        let run = self.run.borrow();
-        let Some(run) = run.as_ref() else {
+        let mut run = self.run.borrow_mut();
+        let Some(run) = run.as_mut() else {
             return true;
         };
         if self.cause.borrow().is_some() {
@@ -139,7 +152,7 @@ impl State {
             self.stop(error.into());
             return false;
         }
-        let is_late = run.clock.monotonic() >= run.deadline;
+        let is_late = !run.check_time();
         let cause = match run.tier.restart() {
             _ if run.killed.load(Ordering::Relaxed) => command_error(KILLED),
             Some(restart) if is_late || self.work.get() > SHARED_WORK => restart,
@@ -162,6 +175,7 @@ pub(crate) fn begin(context: &Context, killed: Arc<AtomicBool>, heap_bytes: usiz
     let run = Run {
         tier,
         deadline: clock.monotonic() + timeout,
+        was_late: false,
         clock,
         timeout_reply: TOO_LONG,
         killed,
@@ -304,5 +318,30 @@ impl Buffer {
         self.check_fits(bytes.len())?;
         self.bytes.extend_from_slice(bytes);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use firn_io::clock::ManualClock;
+
+    use super::*;
+
+    #[test]
+    fn one_pause_does_not_restart_a_script_but_a_second_one_does() {
+        let clock = Arc::new(ManualClock::new(0));
+        let mut run = Run {
+            tier: Tier::EventLoop,
+            deadline: clock.monotonic() + SHARED_TIMEOUT,
+            was_late: false,
+            clock: clock.clone(),
+            timeout_reply: TOO_LONG,
+            killed: Arc::default(),
+            first_heap_bytes: 0,
+        };
+        clock.advance(SHARED_TIMEOUT * 100);
+        assert!(run.check_time());
+        clock.advance(SHARED_TIMEOUT);
+        assert!(!run.check_time());
     }
 }
