@@ -8,6 +8,9 @@ const encoder = new TextEncoder();
 const CHUNK_BYTES = 8192;
 /** Up to this length, which is 63 bytes, `atob` and a copy take about half the time of `Uint8Array.fromBase64`. */
 const LONGEST_SHORT_BASE64 = 84;
+/** Up to this length, V8 keeps a new array in its own heap, and a loop fills it faster than `TextEncoder` does. */
+const LONGEST_SHORT_TEXT = 64;
+const LAST_ASCII = 0x7f;
 const PRINTABLE_ASCII = /^[ -~]*$/;
 const INTEGER = /^-?\d+$/;
 
@@ -160,6 +163,17 @@ export function fromBinary(binary: string): Uint8Array {
   return bytes;
 }
 
+function fromText(text: string): Uint8Array {
+  if (text.length > LONGEST_SHORT_TEXT) return encoder.encode(text);
+  const bytes = new Uint8Array(text.length);
+  for (let index = 0; index < text.length; index++) {
+    const code = text.charCodeAt(index);
+    if (code > LAST_ASCII) return encoder.encode(text);
+    bytes[index] = code;
+  }
+  return bytes;
+}
+
 /** Encodes the member `name` or `name_b64`. */
 export function member(name: string, value: Value): Record<string, string> {
   if (value instanceof Json) return { [name]: value.text, type: 'json' };
@@ -167,7 +181,7 @@ export function member(name: string, value: Value): Record<string, string> {
 }
 
 export function readMember(text: string | undefined, base64: string | undefined): Uint8Array {
-  if (base64 === undefined) return encoder.encode(text);
+  if (base64 === undefined) return fromText(text ?? '');
   return base64.length <= LONGEST_SHORT_BASE64 ? fromBinary(atob(base64)) : Uint8Array.fromBase64(base64);
 }
 

@@ -224,7 +224,7 @@ class Client:
             try:
                 while not pages.is_done:
                     for entry in run_blocking(pages.next()):
-                        if pages.is_idle():
+                        if pages.needs_snapshot and pages.is_idle():
                             run_blocking(pages.keep_alive())
                         yield entry
             finally:

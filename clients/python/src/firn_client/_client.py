@@ -157,7 +157,7 @@ class AsyncClient:
             try:
                 while not pages.is_done:
                     for entry in await pages.next():
-                        if pages.is_idle():
+                        if pages.needs_snapshot and pages.is_idle():
                             await pages.keep_alive()
                         yield entry
             finally:

@@ -3,13 +3,13 @@
 from ._tuple import pack
 
 # With this, a key stays valid UTF-8, and a tuple stays a tuple.
-_SUFFIX = pack((None, "firn-waiters"))
+QUEUE_SUFFIX = pack((None, "firn-waiters"))
 
 
 def queue_key(lock_key: bytes) -> bytes:
-    return lock_key + _SUFFIX
+    return lock_key + QUEUE_SUFFIX
 
 
 def is_queue_key(key: bytes) -> bool:
     """Ranges, watches and mirrors leave such keys out, or a program that lists its locks would take them for locks."""
-    return key.endswith(_SUFFIX)
+    return key.endswith(QUEUE_SUFFIX)

@@ -11,7 +11,7 @@ from ._errors import FirnError
 from ._fork import this_process
 from ._http import Request
 from ._io import Scheduled
-from ._queue_key import is_queue_key
+from ._queue_key import QUEUE_SUFFIX
 from ._time import Backoff
 from ._transport import Transport
 from ._values import Entry, read_entry
@@ -65,6 +65,7 @@ class Pages:
         self.watch_token = ""
         self.fingerprints: list[str] = []
         self.is_done = False
+        self.needs_snapshot = False
         self._transport = transport
         self._process = this_process()
         self._reading = reading
@@ -87,6 +88,7 @@ class Pages:
         self._snapshot = page.get("snapshot")
         self._left -= len(entries)
         self.is_done = not self._cursor or self._left == 0
+        self.needs_snapshot = self._snapshot is not None and not self.is_done
         if self._timer is None:
             self._start_timer()
         self.watch_token = page.get("watch_token", "")
@@ -96,7 +98,7 @@ class Pages:
 
     def is_idle(self) -> bool:
         """Whether `keep_alive` is due. The timer alone would not do: a busy event loop may never run it."""
-        return self._needs_snapshot() and time.monotonic() - self._used_at >= _KEEP_ALIVE_SECONDS
+        return self.needs_snapshot and time.monotonic() - self._used_at >= _KEEP_ALIVE_SECONDS
 
     async def keep_alive(self) -> None:
         self._used_at = time.monotonic()
@@ -104,6 +106,7 @@ class Pages:
 
     async def close(self) -> None:
         self.is_done = True
+        self.needs_snapshot = False
         # A forked child closes its iterators when it exits, while its parent may still be reading the snapshot.
         if self._process != this_process():
             return
@@ -112,11 +115,8 @@ class Pages:
         if self._snapshot is not None:
             await free_snapshot(self._transport, self._snapshot)
 
-    def _needs_snapshot(self) -> bool:
-        return self._snapshot is not None and not self.is_done
-
     def _start_timer(self) -> None:
-        if self._needs_snapshot() and not self._transport.sessions.is_closed:
+        if self.needs_snapshot and not self._transport.sessions.is_closed:
             self._timer = self._transport.io.spawn_later(_KEEP_ALIVE_SECONDS, self._on_timer)
 
     async def _on_timer(self) -> None:
@@ -154,8 +154,8 @@ class Pages:
 
     async def _read(self, request: Request) -> tuple[Any, list[Entry]]:
         page = await self._transport.read(request)
-        entries = [read_entry(body) for body in page["entries"]]
-        return page, [entry for entry in entries if not is_queue_key(entry.key)]
+        entries = map(read_entry, page["entries"])
+        return page, [entry for entry in entries if not entry.key.endswith(QUEUE_SUFFIX)]
 
     def _request(self, query: str) -> Request:
         # The cursor contains a key, which may be too long for a URL.

@@ -3,7 +3,7 @@
 import binascii
 import json
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import Any
 
@@ -22,16 +22,48 @@ Value = str | bytes | bytearray | memoryview | Json
 # A number is in seconds.
 Duration = float | timedelta
 
+_REDIS_JSON_TYPE = "ReJSON-RL"
+_set_field = object.__setattr__
 
-@dataclass(frozen=True)
-class Entry:
+
+class _Draft:
+    """An entry that is not frozen yet. Filling one and changing its class is several times faster than `Entry(...)`."""
+
+    __slots__ = ("key", "value", "version", "type", "expires_at_ms", "__weakref__")
+
+
+@dataclass(frozen=True, init=False)
+class Entry(_Draft):
     """A key with its value. `type` is `string`, `json`, or in a range also that of a collection, such as `hash`."""
+
+    __slots__ = ()
 
     key: bytes
     value: bytes
     version: int
-    type: str = "string"
-    expires_at_ms: int | None = None
+    type: str
+    expires_at_ms: int | None
+
+    def __init__(
+        self, key: bytes, value: bytes, version: int, type: str = "string", expires_at_ms: int | None = None
+    ) -> None:
+        _set_field(self, "key", key)
+        _set_field(self, "value", value)
+        _set_field(self, "version", version)
+        _set_field(self, "type", type)
+        _set_field(self, "expires_at_ms", expires_at_ms)
+
+    @property
+    def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
+        """The fields, for `vars`."""
+        return {field.name: getattr(self, field.name) for field in fields(self)}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        for name, value in state.items():
+            _set_field(self, name, value)
 
     def key_tuple(self) -> tuple[Any, ...]:
         """Decodes a key that was written as a tuple. Raises `ValueError` if its bytes are not one."""
@@ -116,13 +148,26 @@ def read_member(body: dict[str, Any], name: str) -> bytes | None:
 
 def read_type(body: dict[str, Any]) -> str:
     name: str = body.get("type", "string")
-    return "json" if name == "ReJSON-RL" else name
+    return "json" if name == _REDIS_JSON_TYPE else name
 
 
 def read_entry(body: dict[str, Any], known_key: bytes = b"") -> Entry:
-    key = known_key or read_member(body, "key") or b""
-    value = read_member(body, "value") or b""
-    return Entry(key, value, body.get("version") or 0, read_type(body), body.get("expires_at_ms"))
+    """A range spends most of its time here, so this calls no function of Python for an ordinary entry."""
+    draft: Any = _Draft()
+    if "key" in body:
+        draft.key = body["key"].encode()
+    else:
+        draft.key = known_key or binascii.a2b_base64(body.get("key_b64", ""))
+    if "value" in body:
+        draft.value = body["value"].encode()
+    else:
+        draft.value = binascii.a2b_base64(body.get("value_b64", ""))
+    draft.version = body.get("version") or 0
+    draft.type = read_type(body) if "type" in body else "string"
+    draft.expires_at_ms = body.get("expires_at_ms")
+    draft.__class__ = Entry
+    entry: Entry = draft
+    return entry
 
 
 def check_options(options: Mapping[str, object], allowed: Collection[str]) -> None:
