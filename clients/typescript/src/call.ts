@@ -6,6 +6,7 @@
  */
 
 import { onAbort } from './abort.js';
+import type { Consistency } from './consistency.js';
 import { Deadline } from './deadline.js';
 import type { Kind, Lane } from './dispatcher.js';
 import { errorOf, FirnError, OutcomeUnknown } from './errors.js';
@@ -43,6 +44,8 @@ export interface Work {
   op?: Op;
   /** That of `op`, unless it is the default one. */
   namespace?: string;
+  /** That of `op`, unless it is the default one. */
+  consistency?: Consistency;
   isWrite?: boolean;
   isUrgent?: boolean;
   /** The idempotency key that the caller has chosen. */
@@ -149,6 +152,7 @@ export class Call {
     return {
       address: policy?.address,
       maxWaitMs: this.maxWaitMs(),
+      consistency: this.work.consistency,
       silenceLimitMs: policy?.silenceLimitMs ?? this.transport.silenceLimitMs,
       isRepeatable: this.work.isWrite ? this.currentKey() !== undefined : !this.work.isHint,
       isTrusting: policy?.isTrusting ?? false,

@@ -3,8 +3,9 @@
 import { Batch, type BatchResults, type WriteOptions } from './batch.js';
 import { BOUNDS, type Bounds, filterOf } from './bounds.js';
 import { BulkWriter, type BulkWriterOptions } from './bulk.js';
+import { consistencyOf, type ReadOptions, withConsistency } from './consistency.js';
 import { hasCode } from './errors.js';
-import { get, increment, multiGet, put, writeKey } from './keys.js';
+import { get, increment, multiGet, put, type Source, writeKey } from './keys.js';
 import { Lock, type LockOptions } from './lock.js';
 import { Mirror } from './mirror.js';
 import { DEFAULT_PATH, pathOf } from './namespace.js';
@@ -62,13 +63,21 @@ export class Client {
     }
   }
 
-  get(key: KeyLike): Promise<Entry | undefined> {
-    return traced(this.operation('get'), () => get(this.transport, this.path, key));
+  get(key: KeyLike, options?: ReadOptions): Promise<Entry | undefined>;
+  // eslint-disable-next-line @typescript-eslint/unified-signatures -- This form fits the callback of `map`.
+  get(key: KeyLike): Promise<Entry | undefined>;
+  async get(key: KeyLike, options?: ReadOptions) {
+    const source = sourceOf(options);
+    return await traced(this.operation('get'), () => get(this.transport, this.path, key, source));
   }
 
   /** Reads several keys from one snapshot. */
-  multiGet(keys: readonly KeyLike[]): Promise<(Entry | undefined)[]> {
-    return traced(this.operation('multi_get', keys?.length), () => multiGet(this.transport, this.path, keys));
+  multiGet(keys: readonly KeyLike[], options?: ReadOptions): Promise<(Entry | undefined)[]>;
+  // eslint-disable-next-line @typescript-eslint/unified-signatures -- This form fits the callback of `map`.
+  multiGet(keys: readonly KeyLike[]): Promise<(Entry | undefined)[]>;
+  async multiGet(keys: readonly KeyLike[], options?: ReadOptions) {
+    const source = sourceOf(options);
+    return traced(this.operation('multi_get', keys?.length), () => multiGet(this.transport, this.path, keys, source));
   }
 
   /** Writes a key, and returns its version. */
@@ -127,13 +136,13 @@ export class Client {
   }
 
   /** Reads one snapshot into memory. Starts over, until the timeout, if the snapshot is lost. */
-  readRange(options: RangeOptions = {}): Promise<Snapshot> {
+  readRange(options: RangeOptions & ReadOptions = {}): Promise<Snapshot> {
     return traced(this.operation('read_range'), () => readRange(this.transport, this.path, options));
   }
 
-  async count(bounds: Bounds = {}): Promise<number> {
-    checkOptions(bounds, BOUNDS);
-    const target = `${this.path}/range?count_only=true${filterOf(bounds)}`;
+  async count(options: Bounds & ReadOptions = {}): Promise<number> {
+    const consistency = consistencyOf(options, BOUNDS);
+    const target = withConsistency(`${this.path}/range?count_only=true${filterOf(options)}`, consistency);
     const read = () => this.transport.read<{ count: number }>({ method: 'GET', target });
     return (await traced(this.operation('count'), read)).count;
   }
@@ -180,6 +189,12 @@ export class Client {
     client.path = path;
     return client;
   }
+}
+
+function sourceOf(options: ReadOptions | undefined): Source {
+  // As the callback of `map`, a method gets an index.
+  if (options === undefined || typeof options === 'number') return {};
+  return { consistency: consistencyOf(options) };
 }
 
 /** Keeps the prototype, since a condition or a bound may be a getter of a class. */

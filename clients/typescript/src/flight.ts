@@ -1,5 +1,6 @@
 /** One request of a call or of a group, from its sending to its end. Probes watch over it meanwhile. */
 
+import type { Consistency } from './consistency.js';
 import type { Exchange } from './exchange.js';
 import { Attempt } from './retry.js';
 import type { Session } from './session.js';
@@ -12,12 +13,15 @@ export interface Plan extends Patience {
   address: number | undefined;
   /** The header `KV-Max-Wait`. */
   maxWaitMs: number | undefined;
+  /** That of the gets in a group. */
+  consistency: Consistency | undefined;
 }
 
 export function isSamePlan(a: Plan, b: Plan): boolean {
   return (
     a.address === b.address &&
     a.maxWaitMs === b.maxWaitMs &&
+    a.consistency === b.consistency &&
     a.silenceLimitMs === b.silenceLimitMs &&
     a.isRepeatable === b.isRepeatable &&
     a.isTrusting === b.isTrusting &&

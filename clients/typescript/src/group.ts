@@ -9,6 +9,7 @@
  * as if each had lost its own reply.
  */
 
+import { withConsistency } from './consistency.js';
 import { FirnError } from './errors.js';
 import { Flight, type Plan } from './flight.js';
 import { isRetried } from './policy.js';
@@ -44,7 +45,7 @@ class Group {
     private readonly onRefusal: () => void,
   ) {
     const body = JSON.stringify({ ops: waiters.map((waiter) => waiter.op) });
-    const message = { method: 'POST', target: '/v1/group', headers: HEADERS, body };
+    const message = { method: 'POST', target: withConsistency('/v1/group', plan.consistency), headers: HEADERS, body };
     const now = performance.now();
     const timesLeftMs = waiters.map((waiter) => waiter.deadline.leftMs(now));
     this.flight = new Flight(session, message, plan, Math.max(...timesLeftMs));

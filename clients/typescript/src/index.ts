@@ -6,6 +6,7 @@ export { Batch, type BatchResults, type WriteOptions } from './batch.js';
 export type { Bounds } from './bounds.js';
 export { type BulkFailure, BulkWriteFailed, type BulkWriter, type BulkWriterOptions } from './bulk.js';
 export { Client } from './client.js';
+export type { Consistency, ReadOptions } from './consistency.js';
 export { ConditionFailed, FirnError, OutcomeUnknown, type Problem } from './errors.js';
 export type { Lock, LockOptions } from './lock.js';
 export type { FailoverEvent, RetryEvent } from './log.js';

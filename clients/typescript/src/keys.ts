@@ -8,6 +8,7 @@
 
 import type { BatchReply } from './batch.js';
 import type { Request, Work } from './call.js';
+import { type Consistency, withConsistency } from './consistency.js';
 import { ConditionFailed, FirnError, hasCode, OutcomeUnknown } from './errors.js';
 import { Exchange } from './exchange.js';
 import { namespaceOf } from './namespace.js';
@@ -31,6 +32,7 @@ const ETAG = /^(?:W\/)?"(\d+)"$/;
 export interface Source {
   /** A snapshot of the namespace. */
   at?: string;
+  consistency?: Consistency;
   isUrgent?: boolean;
 }
 
@@ -45,6 +47,7 @@ export async function get(transport: Transport, path: string, key: KeyLike, sour
         request: () => getRequest(path, binary, source),
         op: source.at ? undefined : getOp(key, binary),
         namespace: namespaceOf(path),
+        consistency: source.consistency,
         isUrgent: source.isUrgent,
       });
       const isAlone = reply instanceof Exchange;
@@ -61,8 +64,8 @@ export async function get(transport: Transport, path: string, key: KeyLike, sour
   return (await multiGet(transport, path, [fromBinary(binary)], source))[0];
 }
 
-function getRequest(path: string, binaryKey: string, { at }: Source): Request {
-  const target = targetOf(path, binaryKey);
+function getRequest(path: string, binaryKey: string, { at, consistency }: Source): Request {
+  const target = withConsistency(targetOf(path, binaryKey), consistency);
   return { method: 'GET', target: at ? `${target}&at=${encodeURIComponent(at)}` : target, isRaw: true };
 }
 
@@ -85,7 +88,8 @@ function entryIn(reply: Exchange, binaryKey: string): Entry | undefined {
 
 export async function multiGet(transport: Transport, path: string, keys: readonly KeyLike[], source: Source = {}) {
   const target = source.at ? `${path}/mget?at=${encodeURIComponent(source.at)}` : `${path}/mget`;
-  const request = post(target, { keys: keys.map((key) => ({ b64: btoa(toBinary(key)) })) }, source.isUrgent);
+  const body = { keys: keys.map((key) => ({ b64: btoa(toBinary(key)) })) };
+  const request = post(withConsistency(target, source.consistency), body, source.isUrgent);
   return (await transport.read<{ entries: (EntryBody | null)[] }>(request)).entries.map(entryOf);
 }
 

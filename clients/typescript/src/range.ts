@@ -2,18 +2,20 @@
 
 import { BOUNDS, type Bounds, filterOf } from './bounds.js';
 import type { Request } from './call.js';
+import { type Consistency, consistencyOf, type ReadOptions, withConsistency } from './consistency.js';
 import { hasCode } from './errors.js';
 import { hasQueueKey } from './lock-queue.js';
 import { Backoff } from './time.js';
 import type { Transport } from './transport.js';
-import { checkOptions, Entry, type EntryBody } from './values.js';
+import { Entry, type EntryBody } from './values.js';
 
 const PAGE_ENTRIES = 1000;
 /** The server ends a snapshot after 60 seconds without a request. */
 const KEEP_ALIVE_MS = 10_000;
 /** A forgotten iterator lets go of its snapshot after this time, or when it is collected. */
 const LONGEST_IDLE_MS = 3_600_000;
-const OPTIONS = [...BOUNDS, 'reverse', 'keysOnly', 'limit', 'page'];
+export const RANGE_OPTIONS = [...BOUNDS, 'reverse', 'keysOnly', 'limit', 'page'];
+const FOR_ANY_USE: Reading = { snapshot: true, fingerprints: true, watchToken: true };
 
 export interface RangeOptions extends Bounds {
   reverse?: boolean;
@@ -24,7 +26,7 @@ export interface RangeOptions extends Bounds {
   page?: number;
 }
 
-export interface IterationOptions extends RangeOptions {
+export interface IterationOptions extends RangeOptions, ReadOptions {
   /** With `false`, each page shows its own instant, and nothing expires. */
   snapshot?: boolean;
 }
@@ -52,6 +54,7 @@ interface Page {
 interface Reading {
   snapshot: boolean;
   at?: string;
+  consistency?: Consistency;
   fingerprints?: boolean;
   watchToken?: boolean;
   isUrgent?: boolean;
@@ -81,6 +84,7 @@ class Pages {
     this.left = options.limit ?? Infinity;
     if (this.left < 1 || this.size < 1) throw new TypeError('limit and page must be at least 1');
     this.target = `${path}/range?reverse=${options.reverse ?? false}${filterOf(options)}`;
+    this.target = withConsistency(this.target, reading.consistency);
     if (reading.fingerprints) this.target += '&fingerprint=true';
     if (reading.at) this.target += `&at=${encodeURIComponent(reading.at)}`;
   }
@@ -170,8 +174,8 @@ export function freeSnapshot(transport: Transport, snapshot: string): Promise<vo
 }
 
 export async function* iterate(transport: Transport, path: string, options: IterationOptions) {
-  checkOptions(options, [...OPTIONS, 'snapshot']);
-  const pages = new Pages(transport, path, options, { snapshot: options.snapshot !== false });
+  const consistency = consistencyOf(options, [...RANGE_OPTIONS, 'snapshot']);
+  const pages = new Pages(transport, path, options, { snapshot: options.snapshot !== false, consistency });
   try {
     while (!pages.isDone) {
       for (const body of (await pages.next()).entries) {
@@ -188,14 +192,14 @@ export async function* iterate(transport: Transport, path: string, options: Iter
 export async function readRange(
   transport: Transport,
   path: string,
-  options: RangeOptions,
-  reading: Reading = { snapshot: true, fingerprints: true, watchToken: true },
+  options: RangeOptions & ReadOptions,
+  reading = FOR_ANY_USE,
 ): Promise<Snapshot> {
-  checkOptions(options, OPTIONS);
+  const consistency = consistencyOf(options, RANGE_OPTIONS);
   const backoff = new Backoff(transport.timeoutMs);
   for (;;) {
     const snapshot: Snapshot = { entries: [], watchToken: '', fingerprints: [], path, options: { ...options } };
-    const pages = new Pages(transport, path, options, reading);
+    const pages = new Pages(transport, path, options, { ...reading, consistency });
     try {
       while (!pages.isDone) {
         const page = await pages.next();

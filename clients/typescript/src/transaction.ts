@@ -10,7 +10,7 @@ import { Batch } from './batch.js';
 import { contains } from './bounds.js';
 import { ConditionFailed, type FirnError, hasCode } from './errors.js';
 import { get, type Source } from './keys.js';
-import { type RangeOptions, readRange, type Snapshot } from './range.js';
+import { RANGE_OPTIONS, type RangeOptions, readRange, type Snapshot } from './range.js';
 import type { Backoff } from './time.js';
 import { traced } from './tracing.js';
 import type { Transport } from './transport.js';
@@ -62,6 +62,7 @@ export class Transaction {
   /** Reads a range. A key that is added to the part that was read is a conflict too. */
   async range(options: RangeOptions = {}): Promise<Entry[]> {
     this.requireRunning();
+    checkOptions(options, RANGE_OPTIONS);
     const own = [...this.writes].filter(([key]) => contains(options, key));
     const stored = { ...options };
     if (stored.limit) stored.limit += own.filter(([, put]) => put === undefined).length;

@@ -21,7 +21,9 @@ use crate::batch::{Batch, BatchResults};
 pub use crate::blocking::bulk::BulkWriter;
 pub use crate::blocking::mirror::Mirror;
 pub use crate::blocking::transaction::{Lock, Transaction};
-use crate::client::{self, Builder, DeleteOptions, Durability, Entry, PutOptions, Written};
+use crate::client::{
+    self, Builder, Consistency, DeleteOptions, Durability, Entry, PutOptions, Written,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::AsKey;
 use crate::range::Snapshot;
@@ -129,6 +131,22 @@ impl Client {
     pub fn deadline(&self, deadline: Duration) -> Self {
         Self {
             inner: self.inner.deadline(deadline),
+            runtime: Arc::clone(&self.runtime),
+        }
+    }
+
+    /// Returns a client whose reads have this level of consistency, like [`client::Client::consistency`].
+    ///
+    /// ```
+    /// # use firn_client::Consistency;
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// assert!(client.consistency(Consistency::Stale).get("a")?.is_none());
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn consistency(&self, consistency: Consistency) -> Self {
+        Self {
+            inner: self.inner.consistency(consistency),
             runtime: Arc::clone(&self.runtime),
         }
     }

@@ -18,7 +18,9 @@ use crate::batch::{Batch, BatchResults};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::AsKey;
 use crate::key_types::durability_of;
-pub use crate::key_types::{Condition, DeleteOptions, Durability, Entry, PutOptions, Written};
+pub use crate::key_types::{
+    Condition, Consistency, DeleteOptions, Durability, Entry, PutOptions, Written,
+};
 use crate::lock::LocalQueues;
 use crate::op::{Action, Op};
 use crate::routes::{RouteKey, key_of_command};
@@ -266,6 +268,32 @@ impl Client {
         client
     }
 
+    /// Returns a client whose gets, multi-gets, ranges and counts have this level of consistency. Its transactions,
+    /// locks, mirrors and batches stay linearizable.
+    ///
+    /// ```
+    /// # use firn_client::Consistency;
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let nearby = client.consistency(Consistency::Stale);
+    /// assert!(nearby.get("a").await?.is_none());
+    /// # Ok(()) });
+    /// ```
+    #[must_use]
+    pub fn consistency(&self, consistency: Consistency) -> Self {
+        let mut client = self.clone();
+        client.transport.settings.consistency = consistency;
+        client
+    }
+
+    /// Adds the query parameters that say which state a read sees.
+    pub(crate) fn add_read_parameters(&self, query: &mut Query) {
+        query.add("at", self.at.clone());
+        query.add(
+            "consistency",
+            self.transport.settings.consistency.parameter(),
+        );
+    }
+
     /// Returns a client for one write with this idempotency key, of 1 to 255 printable ASCII characters. For ten
     /// minutes, the same write with the same key only gets the first result, also in another process of the same user.
     /// Transactions, locks and bulk writers refuse such a client.
@@ -398,7 +426,7 @@ impl Client {
             .map(|key| KeyRef::from_bytes(key.as_key()))
             .collect();
         let mut query = Query::default();
-        query.add("at", self.at.clone());
+        self.add_read_parameters(&mut query);
         let mut call = ApiRequest::new(Method::POST, query.append_to(self.target("mget")));
         (call.idempotent, call.route) = (true, route);
         call.body = encode(&MgetBody { keys })?;
@@ -569,7 +597,7 @@ impl Client {
         let (path, mut query) = self.key_target(op.key);
         let mut request = match op.action {
             Action::Get => {
-                query.add("at", self.at.clone());
+                self.add_read_parameters(&mut query);
                 ApiRequest::new(Method::GET, path)
             }
             Action::Put(value, options) => {

@@ -33,6 +33,29 @@ impl Durability {
     }
 }
 
+/// How current a read must be. See [`Client::consistency`](crate::Client::consistency).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Consistency {
+    /// The read sees every write that was acknowledged before it began.
+    #[default]
+    Linearizable,
+    /// The same, if the nodes' clocks run at the same rate. The leader then need not ask a quorum.
+    Lease,
+    /// The read sees the node's own state, which may lack recent writes.
+    Stale,
+}
+
+impl Consistency {
+    /// The value of the query parameter `consistency`. The default level needs none.
+    pub(crate) fn parameter(self) -> Option<String> {
+        match self {
+            Self::Linearizable => None,
+            Self::Lease => Some("lease".into()),
+            Self::Stale => Some("stale".into()),
+        }
+    }
+}
+
 /// A precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {

@@ -97,7 +97,7 @@ pub mod watch;
 pub use crate::batch::{Batch, BatchResults};
 pub use crate::bulk::{BulkError, BulkFailure, BulkWriter, WriteKind};
 pub use crate::client::{
-    Builder, Client, Condition, DeleteOptions, Durability, Entry, PutOptions, Written,
+    Builder, Client, Condition, Consistency, DeleteOptions, Durability, Entry, PutOptions, Written,
 };
 pub use crate::error::{Error, ErrorKind};
 pub use crate::key::{AsKey, IntoKey};

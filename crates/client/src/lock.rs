@@ -26,7 +26,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::pause_after;
-use crate::client::Client;
+use crate::client::{Client, Consistency};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::AsKey;
 pub(crate) use crate::lock::line::LocalQueues;
@@ -110,7 +110,8 @@ impl Client {
     /// arrived. Otherwise fails like [`Client::put`].
     pub async fn lock(&self, key: impl AsKey, ttl: Duration, wait: Duration) -> Result<Lock> {
         let key = key.as_key().to_vec();
-        let taking = || Box::pin(self.take_lock(key, ttl, wait));
+        let client = self.consistency(Consistency::Linearizable);
+        let taking = || Box::pin(client.take_lock(key, ttl, wait));
         self.span("lock").run(taking).await
     }
 

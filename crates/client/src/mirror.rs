@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::pause_after;
-use crate::client::{Client, Entry};
+use crate::client::{Client, Consistency, Entry};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::AsKey;
 use crate::mirror::copy::{LocalCopy, Update};
@@ -131,7 +131,7 @@ impl Client {
             failure: None,
         });
         let mut follower = Follower {
-            client: self.untraced(),
+            client: self.untraced().consistency(Consistency::Linearizable),
             options,
             state: sender,
             first_failed_at: None,

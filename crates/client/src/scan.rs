@@ -426,7 +426,7 @@ impl Scan {
         query.add_bytes("prefix", options.prefix.as_deref());
         query.add("reverse", options.reverse.then(|| "true".into()));
         query.add("keys_only", options.keys_only.then(|| "true".into()));
-        query.add("at", self.client.at.clone());
+        self.client.add_read_parameters(&mut query);
         query
     }
 

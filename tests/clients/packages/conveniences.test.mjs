@@ -1,4 +1,4 @@
-// Tests of `increment`, of `await using`, and of the advice in errors. The setup is that of client.test.mjs.
+// Tests of `increment`, `await using`, entries, consistency and advice in errors. The setup is that of client.test.mjs.
 
 import assert from 'node:assert/strict';
 import { spawnSync } from 'node:child_process';
@@ -138,4 +138,51 @@ test('json() needs no slow reviver for long fractions, or for digits in strings'
   const { mock } = context.mock.method(JSON, 'parse');
   assert.deepEqual(entry.json(), document);
   assert.deepEqual(mock.calls.map((call) => call.arguments[1]), [undefined]);
+});
+
+test('each key and value is a plain Uint8Array with a buffer of its own', async () => {
+  const texts = ['', 'a', 'a\u007f\u0080', '\u20ac\u{1f600}', 'a'.repeat(64), 'a'.repeat(65)];
+  const values = [...texts.map((text) => new TextEncoder().encode(text)), Uint8Array.of(255)];
+  for (const [index, value] of values.entries()) await db.put(`plain/${index}`, value);
+  const { entries } = await db.readRange({ prefix: 'plain/' });
+  assert.deepEqual(entries.map((entry) => entry.value), values);
+  for (const bytes of entries.flatMap(({ key, value }) => [key, value])) {
+    assert.deepEqual(new Uint8Array(bytes.buffer), bytes);
+  }
+});
+
+test('each read can ask for a level of consistency', async () => {
+  await db.batch(new Batch().put('level/a', '1').put('level/b', '2'));
+  const proxied = new Client(PROXY);
+  const prefix = 'level/';
+  const reads = [
+    (level) => proxied.get('level/a', level),
+    (level) => proxied.get('long'.repeat(500), level),
+    (level) => proxied.multiGet(['level/a'], level),
+    (level) => Array.fromAsync(proxied.range({ prefix, page: 1, ...level })),
+    async (level) => (await proxied.readRange({ prefix, ...level })).entries,
+    (level) => proxied.count({ prefix, ...level }),
+  ];
+  await scriptProxy();
+  for (const read of reads) {
+    const expected = await read();
+    assert.doesNotMatch((await scriptProxy()).join(), /consistency/);
+    for (const consistency of ['lease', 'stale']) {
+      assert.deepEqual(await read({ consistency }), expected);
+      const lines = (await scriptProxy()).filter((line) => !line.startsWith('DELETE'));
+      assert.deepEqual(new Set(lines.map((line) => line.includes(`consistency=${consistency}`))), new Set([true]));
+    }
+    await assert.rejects(read({ consistency: 'eventual' }), /linearizable, lease, stale/);
+    await assert.rejects(read({ consistence: 'stale' }), /unknown option/);
+  }
+});
+
+test('get still works as the callback of map', async () => {
+  assert.deepEqual(await Promise.all(['missing'].map(db.get, db)), [undefined]);
+});
+
+test('transactions and mirrors take no level of consistency', async () => {
+  const level = { consistency: 'stale' };
+  await assert.rejects(db.transact((transaction) => transaction.range(level)), /unknown option/);
+  await assert.rejects(db.mirror(level), /unknown option/);
 });

@@ -35,6 +35,15 @@ test('four calls go alone, and the others in groups of one kind', async (context
   assert.equal(new Set(writes.map((op) => op.idempotency_key)).size, 300);
 });
 
+test('a group has one level of consistency', async (context) => {
+  const store = busyStore(context);
+  const levels = { a: 'stale', b: 'lease', c: 'linearizable', d: 'stale' };
+  for (const [key, consistency] of Object.entries(levels)) track(store.db.get(key, { consistency }));
+  track(store.db.get('e'));
+  const groups = (await store.take()).map((request) => keysOf(request) + request.url.search);
+  assert.deepEqual(groups, ['ad?consistency=stale', 'b?consistency=lease', 'ce']);
+});
+
 test('calls go alone again when few are out, and each call of a group counts', async (context) => {
   const store = new ScriptedStore(context);
   putAll(store.db, 'abcdefgh');

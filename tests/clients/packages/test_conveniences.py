@@ -1,18 +1,27 @@
-"""Tests of `increment`, timeouts of calls, and the types of arguments. The setup is that of test_client.py."""
+"""Tests of `increment`, the options of calls, entries, and types of arguments. The setup is that of test_client.py."""
 
 import array
 import asyncio
+import copy
+import dataclasses
+import pickle
 import time
 import unittest
+import weakref
 from datetime import timedelta
 from unittest.mock import patch
 
-from firn_client import AsyncClient, Batch, Client, FirnError, OutcomeUnknown
+from firn_client import AsyncClient, Batch, Client, Entry, FirnError, Json, OutcomeUnknown
 from firn_client._http import Connection
 from mock_store import MockStore
 from test_client import PROXY, SERVER, script
 
 HOUR = timedelta(hours=1)
+# `Entry(b"a", b"1", 7)`, from version 0.1.5.
+PICKLED_ENTRY = (
+    b"ccopy_reg\n_reconstructor\n(cfirn_client._values\nEntry\nc__builtin__\nobject\nNtR"
+    b"(dVkey\nC\x01asVvalue\nC\x011sVversion\nI7\nsVtype\nVstring\nsVexpires_at_ms\nNsb."
+)
 
 
 def record_requests():
@@ -44,6 +53,80 @@ class Increments(Case):
         self.db.put("text", "a")
         self.assertRaises(FirnError, self.db.increment, "text")
         self.assertRaisesRegex(FirnError, "integer", self.db.increment, "n", 1.5)
+
+
+class Entries(Case):
+    def test_one_that_was_read_is_a_frozen_dataclass(self):
+        version = self.db.put("a", "1")
+        [entry] = self.db.range()
+        members = {"key": b"a", "value": b"1", "version": version, "type": "string", "expires_at_ms": None}
+        self.assertEqual({entry}, {Entry(b"a", b"1", version)})
+        self.assertEqual(repr(entry), repr(Entry(**members)))
+        self.assertEqual([vars(entry), dataclasses.asdict(entry)], [members, members])
+        self.assertEqual(dataclasses.replace(entry, value=b"2"), Entry(b"a", b"2", version))
+        self.assertEqual([pickle.loads(pickle.dumps(entry)), copy.deepcopy(entry)], [entry, entry])
+        self.assertIs(weakref.ref(entry)(), entry)
+        self.assertRaises(dataclasses.FrozenInstanceError, setattr, entry, "value", b"2")
+        self.assertRaises(dataclasses.FrozenInstanceError, delattr, entry, "value")
+
+    def test_an_older_pickle_loads(self):
+        self.assertEqual(pickle.loads(PICKLED_ENTRY), Entry(b"a", b"1", 7))
+
+    def test_all_reads_decode_alike(self):
+        values = {b"a": b"", b"b": Json([1]), "\u00e4".encode(): "\u20ac", b"\xff": b"\xfe"}
+        for key, value in values.items():
+            self.db.put(key, value, ttl=HOUR)
+        entries = [self.db.get(key) for key in values]
+        self.assertEqual([list(self.db.range()), self.db.multi_get(values)], [entries, entries])
+
+
+class Consistency(Case):
+    def test_each_read_can_ask_for_a_level(self):
+        self.db.batch(Batch().put("a", "1").put("b", "2"))
+        db = self.enterContext(Client(PROXY))
+
+        async def read_async(**level):
+            async with AsyncClient(PROXY) as client:
+                return [entry async for entry in client.range(**level)]
+
+        reads = [
+            lambda **level: db.get("a", **level),
+            lambda **level: db.get("long" * 500, **level),
+            lambda **level: db.multi_get(["a"], **level),
+            lambda **level: list(db.range(page=1, **level)),
+            lambda **level: asyncio.run(read_async(**level)),
+            lambda **level: db.read_range(**level).entries,
+            lambda **level: db.count(**level),
+        ]
+        for read in reads:
+            expected = read()
+            self.assertNotIn("consistency", "".join(script()))
+            for level in ["lease", "stale"]:
+                self.assertEqual(read(consistency=level), expected)
+                asked = {f"consistency={level}" in line for line in script() if not line.startswith("DELETE")}
+                self.assertEqual(asked, {True})
+            self.assertRaisesRegex(ValueError, "linearizable, lease, stale", read, consistency="eventual")
+
+    def test_a_group_has_one_level(self):
+        async def read_all(store):
+            async with AsyncClient(store.address) as db:
+                levels = {"a": "stale", "b": "lease", "c": "linearizable", "d": "stale"}
+                gets = asyncio.gather(*(db.get(key, consistency=level) for key, level in levels.items()))
+                groups = [await store.next() for _ in range(3)]
+                for group in groups:
+                    group.send_lines(*({"index": index} for index in range(len(group.ops))))
+                    group.end()
+                await gets
+            return {group.path: "".join(group.keys) for group in groups}
+
+        with MockStore() as store, patch("firn_client._dispatcher._FEW_CALLS", 0):
+            groups = asyncio.run(read_all(store))
+        expected = {"/v1/group?consistency=stale": "ad", "/v1/group?consistency=lease": "b", "/v1/group": "c"}
+        self.assertEqual(groups, expected)
+
+    def test_transactions_and_mirrors_take_no_level(self):
+        self.assertRaises(TypeError, self.db.transact, lambda transaction: transaction.range(consistency="stale"))
+        self.assertRaises(TypeError, self.db.mirror, consistency="stale")
 
 
 class Timeouts(Case):

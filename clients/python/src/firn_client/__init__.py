@@ -7,6 +7,7 @@ from ._batch import Batch, BatchResults
 from ._blocking import BulkWriter, Client, Lock, Mirror, Transaction, Watch
 from ._bulk import AsyncBulkWriter
 from ._client import AsyncClient
+from ._consistency import Consistency
 from ._errors import BulkFailure, BulkWriteFailed, ConditionFailed, FirnError, OutcomeUnknown
 from ._lock import AsyncLock
 from ._mirror import AsyncMirror
@@ -30,6 +31,7 @@ __all__ = [
     "BulkWriter",
     "Client",
     "ConditionFailed",
+    "Consistency",
     "Entry",
     "Event",
     "FirnError",

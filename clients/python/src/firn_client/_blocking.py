@@ -9,6 +9,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 from ._bounds import Bounds
 from ._bulk import AsyncBulkWriter, OnFailure
 from ._client import AsyncClient
+from ._consistency import Consistency
 from ._io import BlockingIo, run_blocking
 from ._lock import AsyncLock
 from ._mirror import AsyncMirror
@@ -215,11 +216,16 @@ class Client:
         return BulkWriter(self._inner.bulk_writer(on_failure))
 
     def range(
-        self, *, snapshot: bool = True, timeout: Duration | None = None, **options: Unpack[RangeOptions]
+        self,
+        *,
+        snapshot: bool = True,
+        consistency: Consistency = "linearizable",
+        timeout: Duration | None = None,
+        **options: Unpack[RangeOptions],
     ) -> Generator[Entry, None, None]:
         """Iterates over one snapshot. See `AsyncClient.range`."""
         transport = self._inner._transport.for_call(timeout)
-        pages = Pages(transport, self._inner._path, options, Reading(snapshot))
+        pages = Pages(transport, self._inner._path, options, Reading(snapshot, consistency=consistency))
         with iteration_span(transport, self._inner._path, "range"):
             try:
                 while not pages.is_done:

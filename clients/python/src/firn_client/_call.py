@@ -77,7 +77,7 @@ class Call:
             while True:
                 if not isinstance(self._subject, Request) and (queue := self._queue_to_join()):
                     member = self._member(self._subject)
-                    outcome = await self._send_in_group(member, self._subject.size, queue)
+                    outcome = await self._send_in_group(member, self._subject, queue)
                     self._key = member.key
                 else:
                     outcome = await self._send_alone()
@@ -113,8 +113,8 @@ class Call:
     def _member(self, op: Op) -> Member:
         return Member(op.in_group(), self._key, self._needs_key(), self._deadline, self._session.workers.wakeup())
 
-    def _send_in_group(self, member: Member, size: int, queue: Queue) -> Awaitable[Outcome]:
-        group = self._session.groups.join(queue, self._plan(), member, size)
+    def _send_in_group(self, member: Member, op: Op, queue: Queue) -> Awaitable[Outcome]:
+        group = self._session.groups.join(queue, self._plan(), op.group_target, member, op.size)
         return group.outcome_of(member)
 
     async def _send_alone(self) -> Any:

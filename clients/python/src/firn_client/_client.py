@@ -2,18 +2,20 @@
 
 import copy
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Self, TypeVar, Unpack, cast
 
 from . import _keys
 from ._batch import Batch, BatchResults, Condition
 from ._bounds import Bounds, query_of, resolve
 from ._bulk import AsyncBulkWriter, OnFailure, close_writers
+from ._consistency import Consistency, with_consistency
 from ._http import Request
 from ._io import AsyncIo, Io
 from ._lock import AsyncLock, checked_ttl, take_lock
 from ._mirror import AsyncMirror
 from ._ops import namespace_of, path_of
-from ._range import Pages, RangeOptions, Reading, Snapshot, read_range
+from ._range import FOR_ANY_USE, Pages, RangeOptions, Reading, Snapshot, read_range
 from ._settings import Settings
 from ._tracing import iteration_span, span
 from ._transact import Runs
@@ -31,6 +33,7 @@ class AsyncClient:
     """A client of one namespace. `addresses` are nodes of one store, as a list or separated by commas.
 
     A duration is a number of seconds or a `timedelta`. The `timeout` of a call replaces that of the client.
+    A read with `consistency="lease"` trusts the leader's lease, and one with `"stale"` may miss recent writes.
     """
 
     _IO: type[Io] = AsyncIo
@@ -71,11 +74,16 @@ class AsyncClient:
         with span(self._transport, path, "create_namespace"):
             await self._transport.for_call(timeout).read(Request("PUT", path))
 
-    async def get(self, key: Key, *, timeout: Duration | None = None) -> Entry | None:
+    async def get(
+        self, key: Key, *, consistency: Consistency = "linearizable", timeout: Duration | None = None
+    ) -> Entry | None:
         with span(self._transport, self._path, "get"):
-            return await _keys.get(self._transport.for_call(timeout), self._path, key_bytes(key))
+            transport = self._transport.for_call(timeout)
+            return await _keys.get(transport, self._path, key_bytes(key), consistency=consistency)
 
-    async def multi_get(self, keys: Iterable[Key], *, timeout: Duration | None = None) -> list[Entry | None]:
+    async def multi_get(
+        self, keys: Iterable[Key], *, consistency: Consistency = "linearizable", timeout: Duration | None = None
+    ) -> list[Entry | None]:
         """Reads several keys from one snapshot."""
         if isinstance(keys, str | bytes | bytearray | memoryview):
             raise TypeError("multi_get takes a list of keys: for one key, use get")
@@ -83,7 +91,7 @@ class AsyncClient:
             raise TypeError("multi_get takes a list of keys: for one tuple key, write [key], or use get")
         listed = list(keys)
         with span(self._transport, self._path, "multi_get", len(listed)):
-            return await _keys.multi_get(self._transport.for_call(timeout), self._path, listed)
+            return await _keys.multi_get(self._transport.for_call(timeout), self._path, listed, consistency=consistency)
 
     async def put(
         self,
@@ -146,13 +154,19 @@ class AsyncClient:
         return AsyncBulkWriter(self._transport, self._path, on_failure)
 
     async def range(
-        self, *, snapshot: bool = True, timeout: Duration | None = None, **options: Unpack[RangeOptions]
+        self,
+        *,
+        snapshot: bool = True,
+        consistency: Consistency = "linearizable",
+        timeout: Duration | None = None,
+        **options: Unpack[RangeOptions],
     ) -> AsyncGenerator[Entry, None]:
         """Iterates over one snapshot. Raises `snapshot_expired` if its node stops, or if one entry takes an hour.
 
         With `snapshot=False`, each page shows its own instant, and nothing expires. `timeout` is for each page.
         """
-        pages = Pages(self._transport.for_call(timeout), self._path, options, Reading(snapshot))
+        reading = Reading(snapshot, consistency=consistency)
+        pages = Pages(self._transport.for_call(timeout), self._path, options, reading)
         with iteration_span(self._transport, self._path, "range"):
             try:
                 while not pages.is_done:
@@ -163,15 +177,25 @@ class AsyncClient:
             finally:
                 await pages.close()
 
-    async def read_range(self, *, timeout: Duration | None = None, **options: Unpack[RangeOptions]) -> Snapshot:
+    async def read_range(
+        self,
+        *,
+        consistency: Consistency = "linearizable",
+        timeout: Duration | None = None,
+        **options: Unpack[RangeOptions],
+    ) -> Snapshot:
         """Reads one snapshot into memory. Starts over, until the timeout, if the snapshot is lost."""
+        reading = replace(FOR_ANY_USE, consistency=consistency)
         with span(self._transport, self._path, "read_range"):
-            return await read_range(self._transport.for_call(timeout), self._path, options)
+            return await read_range(self._transport.for_call(timeout), self._path, options, reading)
 
-    async def count(self, *, timeout: Duration | None = None, **bounds: Unpack[Bounds]) -> int:
+    async def count(
+        self, *, consistency: Consistency = "linearizable", timeout: Duration | None = None, **bounds: Unpack[Bounds]
+    ) -> int:
         query = query_of({**resolve(bounds, Bounds.__annotations__), "count_only": True})
+        target = with_consistency(f"{self._path}/range?{query}", consistency)
         with span(self._transport, self._path, "count"):
-            reply = await self._transport.for_call(timeout).read(Request("GET", f"{self._path}/range?{query}"))
+            reply = await self._transport.for_call(timeout).read(Request("GET", target))
         return int(reply["count"])
 
     async def watch(self, *, token: str | None = None, **options: Unpack[WatchOptions]) -> AsyncWatch:

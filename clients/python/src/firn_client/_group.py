@@ -72,12 +72,13 @@ class Member:
 class Group:
     """Is open for more members until it is full or its worker begins."""
 
-    def __init__(self, dispatcher: Dispatcher, queue: Queue, wire: Wire, plan: Plan) -> None:
+    def __init__(self, dispatcher: Dispatcher, queue: Queue, wire: Wire, plan: Plan, target: str) -> None:
         self.is_open = True
         self._dispatcher = dispatcher
         self._queue = queue
         self._wire = wire
         self._plan = plan
+        self._target = target
         self._bytes = 0
         self._members: list[Member] = []
         # The members that were sent and have no line yet, by their index in the request.
@@ -155,7 +156,7 @@ class Group:
             if not ops:
                 return
             exchange.silence.is_needless = self._is_deserted
-            request = post("/v1/group", {"ops": ops})
+            request = post(self._target, {"ops": ops})
             request.headers["Accept"] = "application/x-ndjson"
             response = await exchange.send(request)
             if response.status != HTTPStatus.OK:
@@ -241,21 +242,21 @@ class Groups:
         self._dispatcher = dispatcher
         self._wire = wire
         self._workers = workers
-        self._newest: dict[tuple[Queue, Plan], Group] = {}
+        self._newest: dict[tuple[Queue, Plan, str], Group] = {}
 
-    def join(self, queue: Queue, plan: Plan, member: Member, size: int) -> Group:
+    def join(self, queue: Queue, plan: Plan, target: str, member: Member, size: int) -> Group:
         """Adds a member of `size` bytes to an open group, or to a new one."""
         with self._dispatcher.mutex:
-            group = self._newest.get((queue, plan))
+            group = self._newest.get((queue, plan, target))
             if group and group.is_open:
                 group.add(member, size)
                 return group
-            new = Group(self._dispatcher, queue, self._wire, plan)
+            new = Group(self._dispatcher, queue, self._wire, plan, target)
             new.add(member, size)
             self._dispatcher.enqueue(queue, lambda: self._start(new))
             # This comes last, so that a `KeyboardInterrupt` leaves no group open that nobody will send.
             self._newest = {key: other for key, other in self._newest.items() if other.is_open}
-            self._newest[queue, plan] = new
+            self._newest[queue, plan, target] = new
             return new
 
     def _start(self, group: Group) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from urllib.parse import quote
 
 from ._batch import Condition, duration, key_op, put_op
+from ._consistency import Consistency, with_consistency
 from ._errors import ConditionFailed, FirnError, OutcomeUnknown
 from ._group import Line
 from ._http import Request, Response, post
@@ -27,10 +28,17 @@ _VERSIONS = range(1, 2**64)
 _ETAG = re.compile(rb'(?:W/)?"(\d+)"')
 
 
-async def get(transport: Transport, path: str, key: bytes, at: str = "", is_follow_up: bool = False) -> Entry | None:
+async def get(
+    transport: Transport,
+    path: str,
+    key: bytes,
+    at: str = "",
+    is_follow_up: bool = False,
+    consistency: Consistency = "linearizable",
+) -> Entry | None:
     if not _fits_in_path(key):
-        return (await multi_get(transport, path, [key], at))[0]
-    op = Get(path, key, is_follow_up)
+        return (await multi_get(transport, path, [key], at, consistency))[0]
+    op = Get(path, key, is_follow_up, consistency)
     subject: Request | Op = op
     # Renewals have groups of their own. A large value would be asked for twice: in a group, and then alone.
     needs_own_queue = is_follow_up and not transport.limits.is_renewal
@@ -45,17 +53,19 @@ async def get(transport: Transport, path: str, key: bytes, at: str = "", is_foll
             raise
         reply = {}
     if isinstance(reply, Response):
-        entry = _entry_of(key, reply) or (await multi_get(transport, path, [key], at))[0]
+        entry = _entry_of(key, reply) or (await multi_get(transport, path, [key], at, consistency))[0]
     else:
         entry = read_entry(reply["entry"], key) if "entry" in reply else None
     transport.last_get.was_large = entry is not None and len(entry.value) > _LARGEST_VALUE_IN_GROUP
     return entry
 
 
-async def multi_get(transport: Transport, path: str, keys: Iterable[Key], at: str = "") -> list[Entry | None]:
+async def multi_get(
+    transport: Transport, path: str, keys: Iterable[Key], at: str = "", consistency: Consistency = "linearizable"
+) -> list[Entry | None]:
     target = f"{path}/mget?at={quote(at)}" if at else f"{path}/mget"
     body = {"keys": [{"b64": to_base64(key_bytes(key))} for key in keys]}
-    reply = await transport.read(post(target, body, is_follow_up=bool(at)))
+    reply = await transport.read(post(with_consistency(target, consistency), body, is_follow_up=bool(at)))
     return [entry and read_entry(entry) for entry in reply["entries"]]
 
 

@@ -7,6 +7,7 @@ from typing import Any
 from urllib.parse import quote
 
 from ._bounds import Bounds, query_of, resolve
+from ._consistency import Consistency, with_consistency
 from ._errors import FirnError
 from ._fork import this_process
 from ._http import Request
@@ -52,9 +53,10 @@ class Reading:
     fingerprints: bool = False
     watch_token: bool = False
     is_follow_up: bool = False
+    consistency: Consistency = "linearizable"
 
 
-_FOR_ANY_USE = Reading(fingerprints=True, watch_token=True)
+FOR_ANY_USE = Reading(fingerprints=True, watch_token=True)
 
 
 class Pages:
@@ -161,7 +163,8 @@ class Pages:
         # The cursor contains a key, which may be too long for a URL.
         headers = {"KV-Cursor": self._cursor} if self._cursor else {}
         is_follow_up = self._reading.is_follow_up or self._snapshot is not None
-        return Request("GET", self._target + query, headers=headers, is_follow_up=is_follow_up)
+        target = with_consistency(self._target + query, self._reading.consistency)
+        return Request("GET", target, headers=headers, is_follow_up=is_follow_up)
 
 
 async def free_snapshot(transport: Transport, snapshot: str) -> None:
@@ -170,7 +173,7 @@ async def free_snapshot(transport: Transport, snapshot: str) -> None:
 
 
 async def read_range(
-    transport: Transport, path: str, options: RangeOptions, reading: Reading = _FOR_ANY_USE
+    transport: Transport, path: str, options: RangeOptions, reading: Reading = FOR_ANY_USE
 ) -> Snapshot:
     backoff = Backoff(transport.io, transport.timeout)
     while True:

@@ -16,7 +16,7 @@ use firn_api::http::BatchReply;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::{random, up_to};
-use crate::client::Client;
+use crate::client::{Client, Consistency};
 use crate::error::{Error, ErrorKind, Result};
 use crate::held_snapshot::HeldSnapshot;
 use crate::task::locked;
@@ -35,8 +35,8 @@ const RESERVED_FOR_COMMIT: Duration = Duration::from_millis(250);
 const KV_TRANSACTION: &str = "kv-transaction";
 
 /// The runs of one transaction, for the asynchronous and the blocking client.
-pub(crate) struct Runs<'a> {
-    client: &'a Client,
+pub(crate) struct Runs {
+    client: Client,
     /// The reads and the buffered writes of the current run.
     state: Arc<Mutex<State>>,
     count: u32,
@@ -52,12 +52,12 @@ pub(crate) struct Runs<'a> {
     pub(crate) span: CallSpan,
 }
 
-impl<'a> Runs<'a> {
-    pub(crate) fn new(client: &'a Client) -> Result<Self> {
+impl Runs {
+    pub(crate) fn new(client: &Client) -> Result<Self> {
         client.refuse_own_key()?;
         let now = Instant::now();
         Ok(Self {
-            client,
+            client: client.consistency(Consistency::Linearizable),
             state: Arc::default(),
             count: 0,
             started_at: now,
@@ -144,7 +144,7 @@ impl<'a> Runs<'a> {
         self.ticket = None;
         let is_first_try = !std::mem::replace(&mut self.has_asked_for_snapshot, true);
         if (is_first_try || !self.time_left().is_zero())
-            && let Ok(snapshot) = HeldSnapshot::of_namespace(self.client).await
+            && let Ok(snapshot) = HeldSnapshot::of_namespace(&self.client).await
         {
             self.snapshot = Some(snapshot);
             return Ok(());

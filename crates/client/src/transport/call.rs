@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::key_types::Consistency;
 use crate::op::{Op, add_idempotency_key};
 use crate::routes::RouteKey;
 use crate::task::locked;
@@ -105,11 +106,17 @@ impl Transport {
         op: &Op<'_>,
         route: Option<&RouteKey>,
     ) -> Option<CallHandle> {
+        let consistency = if op.is_write() {
+            Consistency::default()
+        } else {
+            self.settings.consistency
+        };
         let lane = Lane {
             queue: queue.clone(),
             runtime: Handle::current().id(),
             is_write: op.is_write(),
             durability: op.durability,
+            consistency,
             address: attempts.own_address(),
             silence_policy: attempts.silence_policy().rounded(),
         };

@@ -34,7 +34,7 @@ use tokio::runtime;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use crate::key_types::Durability;
+use crate::key_types::{Consistency, Durability};
 use crate::op::Op;
 use crate::stopwatch::Stopwatch;
 use crate::task::locked;
@@ -59,6 +59,8 @@ pub(super) struct Lane {
     pub(super) runtime: runtime::Id,
     pub(super) is_write: bool,
     pub(super) durability: Option<Durability>,
+    /// The default for writes, so that those of clients with different levels share groups.
+    pub(super) consistency: Consistency,
     /// The index of the address to use. `None` for the client's current address at the time the group is sent.
     pub(super) address: Option<usize>,
     pub(super) silence_policy: SilencePolicy,

@@ -137,9 +137,11 @@ impl Transport {
 }
 
 fn request_of(lane: &Lane, ops: &[Vec<u8>]) -> ApiRequest {
-    let target = match lane.durability {
-        Some(durability) => format!("{GROUP_TARGET}?durability={}", durability.name()),
-        None => GROUP_TARGET.to_owned(),
+    // Only writes have a durability, and only gets a consistency.
+    let target = match (lane.durability, lane.consistency.parameter()) {
+        (Some(durability), _) => format!("{GROUP_TARGET}?durability={}", durability.name()),
+        (None, Some(consistency)) => format!("{GROUP_TARGET}?consistency={consistency}"),
+        (None, None) => GROUP_TARGET.to_owned(),
     };
     let mut request = ApiRequest::new(Method::POST, target);
     request.headers.push(("accept", NDJSON.into()));

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::key_types::Consistency;
+
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(30);
 /// The bounds of the *silence limit*: how long a first attempt may go without a sign of life before it counts as lost.
 pub(super) const MIN_SILENCE_LIMIT: Duration = Duration::from_millis(500);
@@ -37,6 +39,8 @@ pub(crate) struct CallSettings {
     pub(crate) repeat_writes: bool,
     pub(crate) idempotency_keys: bool,
     pub(crate) purpose: Purpose,
+    /// The level of gets, multi-gets, ranges and counts.
+    pub(crate) consistency: Consistency,
     /// Whether calls create tracing spans.
     pub(crate) is_traced: bool,
 }
@@ -51,6 +55,7 @@ impl Default for CallSettings {
             repeat_writes: false,
             idempotency_keys: true,
             purpose: Purpose::New,
+            consistency: Consistency::Linearizable,
             is_traced: true,
         }
     }

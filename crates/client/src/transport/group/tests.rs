@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::client::{Builder, Client, Condition, Entry, PutOptions, Written};
+use crate::client::{Builder, Client, Condition, Consistency, Entry, PutOptions, Written};
 use crate::error::Result;
 use crate::mock::{Mock, Request, TIMEOUT, problem};
+use crate::scan::ScanOptions;
 use crate::transport::dispatcher::{Kind, Permit, QueueId};
 
 /// Takes the one request that a queue may always send.
@@ -145,6 +146,61 @@ async fn calls_share_a_group_only_if_their_requests_are_alike() {
         Vec::from_iter(answer_requests(&mut mock, 5).await),
         expected
     );
+}
+
+#[tokio::test]
+async fn a_group_of_gets_has_one_level_of_consistency() {
+    let (mut mock, client) = start().await;
+    let stale = client.consistency(Consistency::Stale);
+    get(&stale, "a");
+    get(&client.consistency(Consistency::Lease), "b");
+    get(&client, "c");
+    get(&stale, "d");
+    put(&stale, "e");
+    put(&client, "f");
+    let expected = [
+        "POST /v1/group c",
+        "POST /v1/group ef",
+        "POST /v1/group?consistency=lease b",
+        "POST /v1/group?consistency=stale ad",
+    ];
+    assert_eq!(
+        Vec::from_iter(answer_requests(&mut mock, 4).await),
+        expected
+    );
+}
+
+/// Returns the method and the target of the first request that a stale client makes for `call`.
+async fn first_stale_request<T>(call: impl AsyncFnOnce(Client) -> Result<T>) -> String {
+    let mut mock = Mock::start().await;
+    let client = Client::connect(&mock.address).unwrap().deadline(TIMEOUT);
+    tokio::select! {
+        request = mock.next() => request.line,
+        _ = call(client.consistency(Consistency::Stale)) => panic!("the call has made no request"),
+    }
+}
+
+#[tokio::test]
+async fn only_plain_reads_have_the_consistency_of_their_client() {
+    let all = ScanOptions::default;
+    let reads = [
+        first_stale_request(async |client| client.get("a").await).await,
+        first_stale_request(async |client| client.multi_get(&["a"]).await).await,
+        first_stale_request(async |client| client.read_range(all()).await).await,
+        first_stale_request(async |client| client.count(all()).await).await,
+    ];
+    for line in reads {
+        assert!(line.contains("consistency=stale"), "{line}");
+    }
+    let read = |transaction: crate::Transaction| async move { transaction.get("a").await };
+    let others = [
+        first_stale_request(async |client| client.put("a", "1").await).await,
+        first_stale_request(async |client| client.mirror(all()).await).await,
+        first_stale_request(async |client| client.transact(read).await).await,
+    ];
+    for line in others {
+        assert!(!line.contains("consistency"), "{line}");
+    }
 }
 
 #[tokio::test]
