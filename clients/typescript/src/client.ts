@@ -63,8 +63,8 @@ export class Client {
     }
   }
 
+  // eslint-disable-next-line @typescript-eslint/unified-signatures -- The second form fits the callback of `map`.
   get(key: KeyLike, options?: ReadOptions): Promise<Entry | undefined>;
-  // eslint-disable-next-line @typescript-eslint/unified-signatures -- This form fits the callback of `map`.
   get(key: KeyLike): Promise<Entry | undefined>;
   async get(key: KeyLike, options?: ReadOptions) {
     const source = sourceOf(options);
@@ -72,8 +72,8 @@ export class Client {
   }
 
   /** Reads several keys from one snapshot. */
+  // eslint-disable-next-line @typescript-eslint/unified-signatures -- The second form fits the callback of `map`.
   multiGet(keys: readonly KeyLike[], options?: ReadOptions): Promise<(Entry | undefined)[]>;
-  // eslint-disable-next-line @typescript-eslint/unified-signatures -- This form fits the callback of `map`.
   multiGet(keys: readonly KeyLike[]): Promise<(Entry | undefined)[]>;
   async multiGet(keys: readonly KeyLike[], options?: ReadOptions) {
     const source = sourceOf(options);
