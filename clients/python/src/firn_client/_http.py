@@ -18,6 +18,8 @@ _SUCCESSFUL = range(200, 300)
 # A body up to this size shares a packet with its headers. A larger one is not copied.
 _JOINED_BYTES = 32 * 1024
 _encode_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+# `json.loads` would first guess the encoding.
+_decode_json = json.JSONDecoder().decode
 
 
 @dataclass(slots=True)
@@ -159,7 +161,7 @@ class Connection:
 
     def parse(self, text: bytes | bytearray) -> Any:
         try:
-            return json.loads(text) if text else None
+            return _decode_json(text.decode()) if text else None
         except ValueError as error:
             raise self._failure(error) from error
 

@@ -61,16 +61,20 @@ def event_of(line: dict[str, Any]) -> Event | None:
     key = read_member(line, "key")
     if key and is_queue_key(key):
         return None
-    return Event(
-        op=line["op"],
-        key=key or read_member(line, "start") or b"",
-        value=read_member(line, "value"),
-        end=read_member(line, "to"),
-        type=read_type(line),
-        version=line["version"],
-        expires_at_ms=line.get("expires_at_ms"),
-        more=line.get("more", False),
-    )
+    members = {
+        "op": line["op"],
+        "key": key or read_member(line, "start") or b"",
+        "value": read_member(line, "value"),
+        "end": None if line["op"] == "put" else read_member(line, "to"),
+        "type": read_type(line),
+        "version": line["version"],
+        "expires_at_ms": line.get("expires_at_ms"),
+        "more": line.get("more", False),
+    }
+    # The constructor of a frozen dataclass makes a slow call for each field.
+    event = object.__new__(Event)
+    object.__setattr__(event, "__dict__", members)
+    return event
 
 
 class AsyncWatch:
