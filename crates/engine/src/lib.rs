@@ -90,7 +90,7 @@
 // `compaction::drop`, `tree`, `tree::trees`, `tree::schedule_state`, `compaction::set_aside`, `core::publish`,
 // `core::expiry_horizon`, `core::snapshot`, `core::watched_reads`, `core::reservations`, `core::group`, `core::gate`,
 // `core::changefeed`, `state_machine::deadlines`, `state_machine::state`, `core`, `read::value`, `read`,
-// `read::multi_get`, `read::unchanged`, `read::watch`, `compaction::reclaim`, `compaction::bisect`,
+// `read::multi_get`, `read::scan_ahead`, `read::unchanged`, `read::watch`, `compaction::reclaim`, `compaction::bisect`,
 // `compaction::survey`, `compaction::paced_file`, `compaction::output`, `compaction::flush`, `compaction::warm`,
 // `compaction::relocate`, `compaction::merge`, `compaction::parts`, `compaction::split`, `state_machine::flush`,
 // `state_machine::wal_check`, `compaction::run`, `compaction::idle_log`, `compaction::scheduler`, `commit`,

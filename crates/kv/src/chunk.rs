@@ -173,6 +173,11 @@ impl Demand {
         Class::sized("entries", self.entries.min(self.bytes))
     }
 
+    /// The most entries that are needed.
+    pub fn entries(&self) -> u64 {
+        self.entries
+    }
+
     /// Whether no more entries are needed.
     pub fn is_met(&self) -> bool {
         self.entries == 0 || (self.bytes == 0 && self.at_least == 0)

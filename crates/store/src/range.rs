@@ -235,6 +235,13 @@ impl<'w> RangeIter<'w> {
         }
     }
 
+    /// Starts the disk reads for about so many entries together. Call it before the first one.
+    pub fn read_ahead(&self, entries: u64) {
+        if let Some(scan) = &self.scan {
+            scan.read_ahead(entries);
+        }
+    }
+
     /// Leaves only the uncommitted writes.
     pub fn without_stored(self) -> Self {
         Self {

@@ -17,6 +17,7 @@ pub(crate) mod key_bounds;
 pub(crate) mod multi_get;
 mod pairs;
 pub(crate) mod part;
+mod scan_ahead;
 mod scan_blobs;
 mod skip_deleted;
 pub(crate) mod unchanged;
@@ -37,6 +38,7 @@ pub use crate::read::pairs::Pairs;
 use crate::read::skip_deleted::{PAUSE_INTERVAL, SkipState};
 use crate::read::value::{Entry, Value};
 use crate::table::blob::BlobPointer;
+use crate::table::file_reader;
 use crate::table::iterator::InternalIterator;
 use crate::table::lookup_counts::Count;
 use crate::table::memtable::MemtableIter;
@@ -474,7 +476,10 @@ impl Core {
             self.read_blob(levels, key, &found.raw()[skip..])?
         } else {
             match found {
-                StoredVersion::Memtable(_, raw) => Value::copied(&raw[skip..]),
+                StoredVersion::Memtable(_, raw) => {
+                    file_reader::check_may_copy(raw.len())?;
+                    Value::copied(&raw[skip..])
+                }
                 StoredVersion::Table(_, value) => value.skip(skip),
             }
         };

@@ -44,7 +44,7 @@ struct PendingKey<'k> {
 ///
 /// In the first round, each lookup starts its first disk read in the background and returns. In each later round it
 /// waits for that read and starts its next one. So a round takes about as long as one read.
-fn overlap(count: usize, mut lookup: impl FnMut(usize) -> Result<()>) -> Result<()> {
+pub(super) fn overlap(count: usize, mut lookup: impl FnMut(usize) -> Result<()>) -> Result<()> {
     for first in (0..count).step_by(BATCH_SIZE) {
         let indexes = first..count.min(first + BATCH_SIZE);
         let mut pending: Vec<_> = indexes.map(|i| (i, Request::default())).collect();

@@ -16,7 +16,7 @@ use firn_io::{nowait, work};
 
 use crate::base::error::{Error, Result};
 
-/// Estimated speed of copying from the page cache, in bytes per nanosecond.
+/// Estimated speed of copying memory, in bytes per nanosecond.
 const BYTES_PER_NANO: usize = 8;
 
 thread_local! {
@@ -77,10 +77,16 @@ pub(crate) fn check_may_work(nanos: usize) -> Result<()> {
     Ok(())
 }
 
+/// Like [`check_may_work`], for copying so many bytes.
+#[inline]
+pub(crate) fn check_may_copy(bytes: usize) -> Result<()> {
+    check_may_work(bytes / BYTES_PER_NANO)
+}
+
 /// Reads exactly `buf.len()` bytes. A short read is reported as corruption.
 pub(crate) fn read_exact(file: &dyn File, buf: &mut [u8], offset: u64) -> Result<()> {
     if !waits_freely() || work::holds_cpu() {
-        check_may_work(buf.len() / BYTES_PER_NANO)?;
+        check_may_copy(buf.len())?;
         if file.read_at_once(buf, offset)? {
             return Ok(());
         }

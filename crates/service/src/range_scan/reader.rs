@@ -399,8 +399,10 @@ impl RangeReader {
             reverse: scan.query.reverse,
             keys_only: scan.query.keys_only,
         };
+        let iter = self.store.iter_snapshot(scoped, options, &snapshot)?;
+        iter.read_ahead(scan.query.limit.unwrap_or(u64::MAX));
         Ok(Source::Local(Box::new(LocalSource {
-            iter: self.store.iter_snapshot(scoped, options, &snapshot)?,
+            iter,
             typed: TypedValues::new(&self.kv, caller, scoped, snapshot.clone(), scan.detail()),
             snapshot,
         })))

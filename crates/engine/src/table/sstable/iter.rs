@@ -26,7 +26,7 @@ use crate::table::sstable::paging::{BlockHandle, IndexCursor};
 use crate::table::sstable::reader::Table;
 
 /// Initial and maximum size of the readahead window, in bytes.
-const MIN_WINDOW_BYTES: usize = 8 << 10;
+pub(super) const MIN_WINDOW_BYTES: usize = 8 << 10;
 const MAX_WINDOW_BYTES: usize = 256 << 10;
 /// From this window size on, the kernel is advised to prefetch the next window.
 const MIN_ADVISE_BYTES: usize = 64 << 10;

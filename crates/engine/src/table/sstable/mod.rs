@@ -50,6 +50,7 @@ pub(crate) mod page_map;
 pub(crate) mod paging;
 mod partition;
 pub(crate) mod properties;
+pub(crate) mod read_ahead;
 pub(crate) mod reader;
 pub(crate) mod salvage;
 mod scratch;

@@ -23,6 +23,10 @@ use crate::table::sstable::reader::{Residency, Table};
 use crate::table::sstable::writer::bounds;
 use crate::table::sstable::zstandard::Dictionary;
 
+/// The end of a table usually has its page map, its properties and its footer within this many bytes. They are
+/// requested together, so that opening the table waits for the disk once.
+const TAIL_BYTES: u64 = 16 << 10;
+
 pub(crate) fn block_error(file: &dyn File, offset: u64, cause: BlockError) -> Error {
     match cause {
         BlockError::Corrupt(detail) => Error::corruption(file.path(), offset, detail),
@@ -168,6 +172,8 @@ impl TableOpening {
         // Give the advice before the first read, so that even that read triggers no kernel readahead.
         file.advise(0, 0, Advice::Random);
         let file_bytes = file.len()?;
+        let tail = file_bytes.saturating_sub(TAIL_BYTES);
+        file.advise(tail, file_bytes - tail, Advice::WillNeed);
         let footer = read_footer(&*file, file_bytes)?;
         let properties = read_decoded(&*file, footer.properties, Properties::decode)?;
         Ok(Self {

@@ -10,7 +10,9 @@ use firn_io::exec::ThreadPool;
 use firn_io::fs::fault::{FaultFs, OpKind, Verdict};
 use firn_io::fs::mem::MemFs;
 use firn_io::fs::slow::SlowFs;
+use firn_io::nowait::NoWait;
 use firn_io::rng::Rng;
+use firn_io::work::Limit;
 
 use crate::fixture::{DIR, Fixture};
 
@@ -284,6 +286,59 @@ fn a_multi_get_waits_once_for_all_partitions_and_once_for_all_blocks() {
     assert_eq!(found.iter().flatten().count(), 100);
     let waits = slow.read_waits() - before;
     assert!((1..=3).contains(&waits), "{waits}");
+}
+
+#[test]
+fn a_scan_that_reads_ahead_waits_once_for_the_indexes_and_once_for_the_blocks() {
+    const UPPER_RUNS: u64 = 2;
+    let disk = disk_with_data(formats::PAGED);
+    let slow = SlowFs::new(Arc::new(disk.clone()));
+    let db = Fixture::with_fs(disk, Arc::new(slow.clone()), 1)
+        .open(cramped())
+        .unwrap();
+    let ns = db.default_namespace();
+    for run in 0..UPPER_RUNS {
+        let mut batch = WriteBatch::new();
+        for number in (run..KEYS).step_by(50) {
+            batch.put(&ns, &key(2 * number + 1), b"upper").unwrap();
+        }
+        db.write(batch, &WriteOptions::buffered()).unwrap();
+        db.flush().unwrap();
+    }
+    get_random_keys(&db, &mut Rng::new(1), true);
+    let mut rng = Rng::new(2);
+    for entries in [10, 100, 1000] {
+        for reverse in [false, true] {
+            let bound = key(KEYS / 2 + rng.below(KEYS));
+            let options = if reverse {
+                ScanOptions::within(..bound).reverse()
+            } else {
+                ScanOptions::within(bound..)
+            };
+            slow.evict();
+            let before = slow.read_waits();
+            let mut scan = db.scan(&ns, options).unwrap();
+            scan.read_ahead(entries);
+            for _ in 0..entries {
+                assert!(scan.next().unwrap());
+            }
+            let waits = slow.read_waits() - before;
+            // A scan that crosses into another table also waits for the index of that one.
+            assert!((1..=3).contains(&waits), "{entries} {reverse}: {waits}");
+        }
+    }
+}
+
+#[test]
+fn an_event_loop_does_not_copy_a_large_value_from_a_memtable() {
+    const LIMIT_NANOS: usize = 10_000;
+    let db = Fixture::new(1).open(roomy()).unwrap();
+    db.put(b"small", b"value").unwrap();
+    db.put(b"large", &vec![0; 256 << 10]).unwrap();
+    let _no_wait = NoWait::enter();
+    let limit = Limit::enter(LIMIT_NANOS);
+    assert!(db.get(b"small").unwrap().is_some());
+    assert!(db.get(b"large").is_err() && limit.is_exceeded());
 }
 
 #[test]
