@@ -34,6 +34,9 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
     let config = load(&args.settings)?;
     let mut options = StartOptions::default();
     options.may_rejoin = args.cluster_rejoin || is_rejoin_set()?;
+    let mut fitted = config.clone();
+    fitted.fit(&firn_server::config::Machine::detect());
+    crate::allocator::tune_for_server(fitted.memory_bytes);
     Ok(firn_server::serve::main_with(config, options)?)
 }
 
