@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use firn_api::code::Code;
+use firn_api::http::DOCUMENT_TYPE;
 use firn_common::wire_enum;
-use firn_engine::{Db, WatchEvent};
+use firn_engine::{Db, Entry, SeqNo, WatchEvent};
 use firn_store::access::Caller;
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result};
 use firn_store::range::EntryRef;
 use firn_store::store::read::CollectionSnapshot;
 
+use crate::chunk::KeyValue;
 use crate::object::part::NextPart;
 use crate::state::Kv;
 use crate::storage::segments::is_segmented;
@@ -130,6 +132,29 @@ pub fn require_content(found: Option<&Content>) -> Result<()> {
         Some(value) if value.is_typed() => Err(wrong_type(type_name(value, true))),
         _ => Ok(()),
     }
+}
+
+/// Like [`require_content`], for the keys of a multi-get that other nodes have read.
+///
+/// # Errors
+/// `wrong_type`, with the index of the first collection.
+pub fn require_contents(fetched: Vec<Option<KeyValue>>) -> Result<Vec<Option<Content>>> {
+    let content_of = |(index, found): (usize, Option<KeyValue>)| {
+        let Some(found) = found else {
+            return Ok(None);
+        };
+        if let Some(kind) = found.kind.as_ref().filter(|kind| *kind != DOCUMENT_TYPE) {
+            return Err(wrong_type(kind).at(index));
+        }
+        let entry = Entry {
+            value: found.value.into(),
+            version: SeqNo(found.version),
+            expires_at_ms: found.expires_at_ms,
+        };
+        let is_document = found.kind.is_some();
+        Ok(Some(Content { entry, is_document }))
+    };
+    fetched.into_iter().enumerate().map(content_of).collect()
 }
 
 /// The error for a read of a string that finds a collection of this type.

@@ -6,7 +6,6 @@ use std::ops::Bound;
 
 use firn_api::code::Code;
 use firn_engine::{Db, Entry, Namespace, Scan, ScanOptions, SeqNo, Snapshot};
-use firn_store::Store;
 use firn_store::backend::{find_namespace, read_error};
 use firn_store::error::Error;
 use firn_store::pool::spend;
@@ -25,16 +24,6 @@ pub struct Content {
     pub entry: Entry,
     /// Whether the value is the text of a JSON document.
     pub is_document: bool,
-}
-
-impl Content {
-    /// The content as a client sees it: with an expiry time of the wall clock.
-    #[inline]
-    #[must_use]
-    pub fn shown_by(mut self, store: &Store) -> Self {
-        self.entry.expires_at_ms = store.show_expiry(self.entry.expires_at_ms);
-        self
-    }
 }
 
 impl From<Entry> for Content {

@@ -229,20 +229,23 @@ pub(crate) async fn multi_get(
     request: MultiGetRequest,
 ) -> Result<MultiGetResponse> {
     let level = consistency(request.consistency)?;
-    let keys = request.keys.into_iter().map(Vec::from).collect();
     let entries = frontend
         .service
-        .multi_get(namespace(&request.namespace), keys, level)
+        .multi_get(namespace(&request.namespace), &request.keys, level)
         .await?;
-    let found = entries.into_iter().map(|(key, entry)| Found {
-        entry: entry.map(|Content { entry, is_document }| Entry {
-            key: key.into(),
-            version: entry.version.0,
-            expires_at_ms: entry.expires_at_ms,
-            value: Bytes::from_owner(entry.value),
-            r#type: type_name(is_document),
-        }),
-    });
+    let found = request
+        .keys
+        .into_iter()
+        .zip(entries)
+        .map(|(key, entry)| Found {
+            entry: entry.map(|Content { entry, is_document }| Entry {
+                key,
+                version: entry.version.0,
+                expires_at_ms: entry.expires_at_ms,
+                value: Bytes::from_owner(entry.value),
+                r#type: type_name(is_document),
+            }),
+        });
     Ok(MultiGetResponse {
         found: found.collect(),
     })

@@ -1,5 +1,6 @@
 //! Batches and multi-gets over HTTP.
 
+use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::http::{DOCUMENT_TYPE, KeyRef, MgetBody, push_typed_entry};
 use firn_api::text::{self, Enc};
@@ -119,25 +120,23 @@ pub(crate) async fn mget(
     let params = Params::parse(query, &["consistency", "enc", "at"])?;
     let consistency = params.consistency()?;
     let enc = params.enc()?;
-    let decode = |_: &Core, body: MgetBody| -> Result<Vec<Vec<u8>>> {
+    let decode = |_: &Core, body: MgetBody| -> Result<Vec<Bytes>> {
         let keys = body.keys.into_iter().enumerate();
         keys.map(|(index, key)| match key {
-            KeyRef::Text(text) => Ok(text.into_bytes()),
-            KeyRef::Bytes { b64 } => text::base64_decode(&b64).map_err(|e| {
+            KeyRef::Text(text) => Ok(text.into()),
+            KeyRef::Bytes { b64 } => text::base64_decode(&b64).map(Bytes::from).map_err(|e| {
                 Error::new(Code::InvalidEncoding, format!("keys[{index}].b64 is {e}"))
             }),
         })
         .collect()
     };
     let (keys, _reservation) = frontend.json_body(body, decode).await?;
-    let entries = match params.text("at")? {
-        None => frontend.service.multi_get(ns, keys, consistency).await?,
-        Some(id) => {
-            let found = frontend.service.multi_get_at(ns, &keys, id).await?;
-            keys.into_iter().zip(found).collect()
-        }
+    let found = match params.text("at")? {
+        None => frontend.service.multi_get(ns, &keys, consistency).await?,
+        Some(id) => frontend.service.multi_get_at(ns, &keys, id).await?,
     };
-    let bytes = |(key, entry): &(Vec<u8>, Option<Content>)| {
+    let entries: Vec<_> = keys.into_iter().zip(found).collect();
+    let bytes = |(key, entry): &(Bytes, Option<Content>)| {
         key.len() + entry.as_ref().map_or(0, |found| found.entry.value.len())
     };
     let bytes = entries.iter().map(bytes).sum();
@@ -148,7 +147,7 @@ pub(crate) async fn mget(
     Ok(reply)
 }
 
-fn render(entries: &[(Vec<u8>, Option<Content>)], enc: Enc) -> Result<Vec<u8>> {
+fn render(entries: &[(Bytes, Option<Content>)], enc: Enc) -> Result<Vec<u8>> {
     let mut out = b"{\"entries\":[".to_vec();
     for (index, (key, entry)) in entries.iter().enumerate() {
         if index > 0 {

@@ -34,7 +34,7 @@ pub(crate) async fn get(
         None => frontend.service.get_content(ns, key, consistency).await?,
         Some(id) => frontend
             .service
-            .multi_get_at(ns, &[key.into()], id)
+            .multi_get_at(ns, &[key], id)
             .await?
             .pop()
             .flatten(),

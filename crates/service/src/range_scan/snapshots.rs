@@ -14,11 +14,13 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use firn_api::code::Code;
 use firn_common::wire::Wire;
 use firn_common::{BoxFuture, Span, tasks, wire_enum, wire_struct};
 use firn_kv::chunk::{EntryChunk, KeyValue};
-use firn_kv::view::collections::Detail;
+use firn_kv::view::collections::{Detail, require_contents};
+use firn_kv::view::content::Content;
 use firn_replica::NodeId;
 use firn_shard::members::Members;
 use firn_shard::rpc::Rpc;
@@ -31,6 +33,8 @@ use firn_shard::{ShardId, Shards};
 use firn_store::Store;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, Result};
+use firn_store::limits::check_reply_bytes;
+use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -41,6 +45,8 @@ use crate::range_scan::snapshot_table::{SnapshotTable, expired};
 pub(crate) const SNAPSHOT_CALL: u8 = 0xf8;
 /// How often expired snapshots are released.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+/// How many keys of a multi-get are fetched from other nodes at once.
+const MAX_FETCHES: usize = 16;
 const HEXADECIMAL: u32 = 16;
 
 /// Names a snapshot and its holder. Without shards or a cluster, those fields are 0.
@@ -363,12 +369,42 @@ impl OpenSnapshot {
         })
     }
 
-    /// Reads one key. Of a large collection, it fetches only the first part. The caller has checked permissions.
-    pub(crate) async fn get(
+    /// Reads strings and documents, and returns them in the order of the keys. The caller has checked permissions.
+    pub(crate) async fn get_all(
         self: &Arc<Self>,
         namespace: &str,
-        key: &[u8],
-    ) -> Result<Option<KeyValue>> {
+        keys: &[Bytes],
+    ) -> Result<Vec<Option<Content>>> {
+        let snapshots = &self.snapshots;
+        if self.id == snapshots.own_id(self.id.number) {
+            let snapshot = snapshots.renew(self.id.number, &self.user, false)?;
+            if snapshot.local().is_some() {
+                let read = snapshots
+                    .scanner
+                    .read_snapshot_keys(&snapshot, namespace, keys);
+                return read.await.map(Vec::from).map_err(expired_if_lost);
+            }
+        }
+        let fetch =
+            |index: usize| async move { (index, self.fetch(namespace, &keys[index]).await) };
+        let mut fetches = stream::iter(0..keys.len())
+            .map(fetch)
+            .buffer_unordered(MAX_FETCHES);
+        let mut entries = vec![None; keys.len()];
+        let mut reply_bytes = 0;
+        while let Some((index, found)) = fetches.next().await {
+            entries[index] = found?;
+            // One value may exceed the limit of a body, as in a get.
+            if let Some(found) = entries[index].as_ref().filter(|_| keys.len() > 1) {
+                reply_bytes += (keys[index].len() + found.value.len()) as u64;
+                check_reply_bytes(snapshots.store.limits(), reply_bytes)?;
+            }
+        }
+        require_contents(entries)
+    }
+
+    /// Reads one key through other nodes. Of a large collection, it fetches only the first part.
+    async fn fetch(self: &Arc<Self>, namespace: &str, key: &[u8]) -> Result<Option<KeyValue>> {
         let scan = ShardedScan {
             namespace: namespace.to_owned(),
             span: Span::of_key(key),

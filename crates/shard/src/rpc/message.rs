@@ -36,6 +36,7 @@ pub mod kind {
     pub(crate) const WRITE_WITH_ID: u8 = 5;
     pub(crate) const STEP_WITH_ID: u8 = 6;
     pub(crate) const SETTLE: u8 = 7;
+    pub(crate) const PREFETCH: u8 = 8;
 
     // Scans and multi-gets: 10 to 19.
     pub(crate) const MARK: u8 = 10;

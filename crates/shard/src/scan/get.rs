@@ -1,8 +1,4 @@
-//! Point reads from the shard that owns the key.
-//!
-//! After its read barrier, a get waits for the intent that locks its key, because that transaction may have committed
-//! before the get began. It ignores later intents: they were prepared after the get began, so the get can be ordered
-//! before them.
+//! Takes a get to the shard that owns its key.
 
 use std::sync::Arc;
 
@@ -11,14 +7,9 @@ use firn_common::BoxFuture;
 use firn_common::wire::{Reader, Wire};
 use firn_engine::Entry;
 use firn_io::codec::put_bytes;
-use firn_kv::view::collections::require_content;
-use firn_kv::view::content::{Content, get_content};
-use firn_replica::planted::{self, Bug};
-use firn_replica::shard::{Blocker, ShardView};
-use firn_store::backend::cold::try_read;
-use firn_store::backend::{Consistency, read_error};
-use firn_store::error::{Error, Result};
-use firn_store::pool::WorkKind;
+use firn_kv::view::content::Content;
+use firn_store::backend::Consistency;
+use firn_store::error::Result;
 
 use crate::routing::owners::Retry;
 use crate::rpc::message::{Serve, call, kind};
@@ -75,7 +66,7 @@ impl Serve for GetCall {
 impl Scanner {
     /// Reads a string or a document from whichever shard owns it. The caller has checked permissions.
     pub fn get_from_owner<'a>(
-        &'a self,
+        self: &'a Arc<Self>,
         name: &'a str,
         key: Bytes,
         consistency: Consistency,
@@ -95,7 +86,7 @@ impl Scanner {
     }
 
     async fn try_get(
-        &self,
+        self: &Arc<Self>,
         name: &str,
         key: &Bytes,
         level: Consistency,
@@ -123,72 +114,5 @@ impl Scanner {
         let namespace = self.store.backend.namespace(name);
         let state = self.members.shard_state();
         matches!((namespace, state), (Ok(namespace), Ok(state)) if state.owns(namespace.id(), key))
-    }
-
-    /// Reads a string or a document of this shard. The caller has checked permissions.
-    ///
-    /// # Errors
-    /// `wrong_shard` if another shard owns it.
-    pub async fn get_owned(
-        &self,
-        name: &str,
-        key: &Bytes,
-        level: Consistency,
-    ) -> Result<Option<Content>> {
-        let store = &self.store.backend;
-        let mut attempt = 0;
-        let mut has_waited = false;
-        loop {
-            let early = planted::is(Bug::OwnerCheckedEarly).then(|| self.members.shard_state());
-            let point = store.begin_read(name, level, attempt).await?;
-            let id = point.namespace.id();
-            let mut view = self.members.shard_view()?;
-            if let Err(lock @ Blocker::Intent(_)) = view.state.check_read(id, key)
-                && level != Consistency::Stale
-                && !planted::is(Bug::ReaderIgnoresIntent)
-            {
-                let deadline = self.store.clock().monotonic() + self.members.request_timeout();
-                self.committer.wait_for_unlock(&lock, deadline).await?;
-                view = self.members.shard_view()?;
-            }
-            if !early
-                .transpose()?
-                .as_ref()
-                .unwrap_or(&view.state)
-                .owns(id, key)
-            {
-                return Err(Error::wrong_shard());
-            }
-            // Look up the namespace again: a Raft snapshot may have replaced the database since the read barrier.
-            let namespace = view.db.namespace(name).map_err(read_error)?;
-            if namespace.id() != id {
-                return Err(Error::wrong_shard());
-            }
-            let read = move |view: &ShardView, key: &[u8]| {
-                get_content(&view.db, &view.snapshot, &namespace, key)
-            };
-            let entry = if let Some(entry) = try_read(|| read(&view, key)) {
-                entry
-            } else {
-                let key = key.clone();
-                self.store
-                    .queue(WorkKind::Small, move || read(&view, &key))
-                    .await
-            };
-            let entry = entry.map_err(|error| self.store.explain_closed(error))?;
-            let deadline_ms = entry.as_ref().and_then(|found| found.entry.expires_at_ms);
-            if !has_waited && let Some(time) = self.store.overdue_at(deadline_ms, level) {
-                self.store
-                    .wait_for_expiry(time, self.members.request_timeout())
-                    .await?;
-                has_waited = true;
-                continue;
-            }
-            require_content(entry.as_ref())?;
-            if store.confirm_read(&point).await? {
-                return Ok(entry.map(|found| found.shown_by(&self.store)));
-            }
-            attempt += 1;
-        }
     }
 }

@@ -92,17 +92,14 @@ impl Serve for KeysCall {
                 return scanner.read_pinned_keys(pin, call).await;
             }
         };
-        let store = &scanner.store.backend;
-        let mut attempt = 0;
-        loop {
-            let point = store.begin_read(&call.namespace, level, attempt).await?;
+        let read = |_, _| async {
             let pin = Arc::new(scanner.pin(std::slice::from_ref(&call.namespace), level)?);
-            let found = scanner.read_pinned_keys(pin, Arc::clone(&call)).await?;
-            if store.confirm_read(&point).await? {
-                return Ok(found);
-            }
-            attempt += 1;
-        }
+            scanner.read_pinned_keys(pin, Arc::clone(&call)).await
+        };
+        let backend = &scanner.store.backend;
+        backend
+            .read_consistently(&call.namespace, level, read)
+            .await
     }
 }
 

@@ -59,9 +59,9 @@
 //! * Requests: `get` (one key), `quick` (many independent keys), `keys` (multi-gets), `range` (pages and streams),
 //!   `snapshot` (one snapshot for all pages of a range) and `query` (searches of secondary indexes).
 //! * The reader's side: `cut` runs the rounds above, and `permits` limits the large replies in flight from a shard.
-//! * The owner's side: `mark` takes and renews pins, `read` reads them, `kept` keeps one for several pages, `overlay`
-//!   applies committed intents, and `overdue` handles keys whose expiry time has passed. `pins` has the state of both
-//!   sides.
+//! * The owner's side: `point` reads keys, `mark` takes and renews pins, `read` reads them, `kept` keeps one for
+//!   several pages, `overlay` applies committed intents, and `overdue` handles keys whose expiry time has passed.
+//!   `pins` has the state of both sides.
 
 mod cut;
 pub(crate) mod get;
@@ -72,6 +72,7 @@ mod overdue;
 mod overlay;
 mod permits;
 pub(crate) mod pins;
+pub mod point;
 pub mod query;
 pub mod quick;
 pub mod range;

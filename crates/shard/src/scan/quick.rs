@@ -1,26 +1,29 @@
 //! Reads independent keys behind one read barrier, as far as each of them is quick to read.
 //!
-//! A key that is not in memory, is locked, has moved or is due to expire is left to an ordinary get. Of a large value,
-//! only the length is read. So no key delays another. A read also stops once it has found [`MAX_FOUND_BYTES`], because
-//! nothing else limits the memory of its result.
+//! A key that is not in memory, is locked, has moved or is due to expire is left to the caller, which can
+//! [prefetch](Scanner::prefetch) it or use an ordinary get. Of a large value, only the length is read. So no key delays
+//! another. A read also stops once it has found [`MAX_FOUND_BYTES`], because nothing else limits the memory of its
+//! result.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_common::wire::{Reader, Wire};
-use firn_engine::{Db, Entry, Namespace, SeqNo, Snapshot};
+use firn_engine::{Db, Entry, Namespace, SeqNo};
 use firn_io::codec::put_bytes;
 use firn_kv::view::collections::require_content;
-use firn_kv::view::content::{Content, get_content};
-use firn_replica::shard::{ShardId, ShardState};
-use firn_store::backend::Consistency;
+use firn_kv::view::content::Content;
+use firn_replica::shard::ShardId;
+use firn_store::backend::cold::prefetch;
+use firn_store::backend::{Consistency, DbRef};
 use firn_store::cost;
 use firn_store::error::Result;
-use firn_store::pool::{SMALL_WORK_NANOS, try_inline};
+use firn_store::pool::{SMALL_WORK_NANOS, WorkKind, try_inline};
 
 use crate::rpc::message::{Serve, call, kind};
 use crate::scan::Scanner;
+use crate::scan::point::Source;
 
 /// A quick read stops after it has found this many bytes of values. The remaining keys need another call.
 pub const MAX_FOUND_BYTES: usize = 64 << 10;
@@ -113,23 +116,37 @@ impl Serve for QuickReadCall {
     }
 }
 
-/// The state from which keys are read.
-struct Source {
-    db: Db,
-    snapshot: Snapshot,
-    namespace: Namespace,
-    /// `None` if the store is not sharded.
-    shard: Option<Arc<ShardState>>,
+call! {
+    /// Brings the keys of a quick read into the receiver's memory.
+    pub(crate) struct PrefetchCall {
+        read: QuickReadCall,
+    }
+    kind: kind::PREFETCH,
+    reply: (),
+    is_repeatable: true,
+}
+
+impl Serve for PrefetchCall {
+    type Server = Scanner;
+
+    async fn serve(self, scanner: &Arc<Scanner>) -> Result<Self::Reply> {
+        let backend = &scanner.store.backend;
+        let read = self.read;
+        let (db, namespace) = backend.resolve_namespace(&backend.namespace(&read.namespace)?)?;
+        let db = Db::clone(&db);
+        let load = move || prefetch(&db, &namespace, &read.keys, read.max_value_bytes as usize);
+        scanner.store.pool().queue(WorkKind::Small, load).await
+    }
 }
 
 impl Source {
     /// Reads one key if that is quick. An error yields `Unknown`, so that the ordinary get reports it.
-    fn read(&self, key: &[u8], max_value_bytes: u64) -> QuickRead {
+    fn read_quickly(&self, key: &[u8], max_value_bytes: u64) -> QuickRead {
         let Self {
-            db,
             snapshot,
             namespace,
             shard,
+            ..
         } = self;
         if shard
             .as_ref()
@@ -137,7 +154,7 @@ impl Source {
         {
             return QuickRead::Unknown;
         }
-        let bytes = match try_inline(|| get_content(db, snapshot, namespace, key)) {
+        let bytes = match try_inline(|| self.get(key)) {
             Ok(Ok(None)) => return QuickRead::Missing,
             Ok(Ok(Some(found))) if require_content(Some(&found)).is_ok() => {
                 let bytes = found.entry.value.len() as u64;
@@ -176,38 +193,38 @@ impl Scanner {
         };
         match read {
             // A shard may not know the namespace yet.
-            Err(error) if error.code == Code::NamespaceNotFound => Ok(call.all_unknown()),
+            Err(error) if matches!(error.code, Code::NamespaceNotFound | Code::WrongShard) => {
+                Ok(call.all_unknown())
+            }
             read => read,
         }
     }
 
+    /// Brings keys into memory for a quick read, with all their disk reads under way at once.
+    pub async fn prefetch(self: &Arc<Self>, other_shard: Option<ShardId>, read: QuickReadCall) {
+        let call = PrefetchCall { read };
+        // This is only advice. The read that follows reports what fails.
+        let _ = match other_shard {
+            Some(shard) => self.rpc.call_shard(shard, &call).await,
+            None => call.serve(self).await,
+        };
+    }
+
     async fn read_quickly_here(&self, call: &QuickReadCall) -> Result<Vec<QuickRead>> {
         let backend = &self.store.backend;
-        let attempt = 0;
-        let point = backend
-            .begin_read(&call.namespace, call.consistency, attempt)
-            .await?;
-        let source = if self.store.is_sharded() {
-            let view = self.members.shard_view()?;
-            // Look up the namespace again: a Raft snapshot may have replaced the database since the read barrier.
-            let namespace = view.db.namespace(&call.namespace).ok();
-            let Some(namespace) = namespace.filter(|it| it.id() == point.namespace.id()) else {
-                return Ok(call.all_unknown());
-            };
-            Source {
-                db: view.db,
-                snapshot: view.snapshot,
-                namespace,
-                shard: Some(view.state),
-            }
-        } else {
-            Source {
-                db: Db::clone(&point.db),
-                snapshot: point.db.snapshot(),
-                namespace: point.namespace.clone(),
-                shard: None,
-            }
-        };
+        let read = |db, namespace| self.read_each(db, namespace, call);
+        backend
+            .read_consistently(&call.namespace, call.consistency, read)
+            .await
+    }
+
+    async fn read_each(
+        &self,
+        db: DbRef<'_>,
+        namespace: Namespace,
+        call: &QuickReadCall,
+    ) -> Result<Vec<QuickRead>> {
+        let source = self.source(&db, &namespace, self.store.is_sharded())?;
         let mut reads = Vec::with_capacity(call.keys.len());
         let mut nanos = 0;
         let mut found_bytes = 0;
@@ -215,7 +232,7 @@ impl Scanner {
             if found_bytes >= MAX_FOUND_BYTES {
                 break;
             }
-            let mut read = source.read(key, call.max_value_bytes);
+            let mut read = source.read_quickly(key, call.max_value_bytes);
             nanos += cost::LOOKUP;
             match &mut read {
                 QuickRead::Found(Content { entry, .. }) => {
@@ -242,7 +259,7 @@ impl Scanner {
             }
         }
         let has_sharding_changed = source.shard.is_some() != self.store.is_sharded();
-        if has_sharding_changed || !backend.confirm_read(&point).await? {
+        if has_sharding_changed {
             return Ok(call.all_unknown());
         }
         Ok(reads)

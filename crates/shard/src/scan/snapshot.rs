@@ -12,10 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use firn_api::code::Code;
 use firn_common::tasks::try_join_all;
 use firn_common::{BoxFuture, Span, SpanMap};
-use firn_engine::{ScanOptions, SeqNo};
+use firn_engine::{Db, ScanOptions, SeqNo};
 use firn_kv::chunk::EntryChunk;
 use firn_kv::object::part::NextPart;
 use firn_kv::view::collections::{Detail, TypedValues};
@@ -35,6 +36,7 @@ use crate::scan::Scanner;
 use crate::scan::cut::PinnedState;
 use crate::scan::kept::{ExpireCall, KeepCall, PinPosition, ReadKeptCall};
 use crate::scan::permits::ReadPermit;
+use crate::scan::point::{Entries, Source};
 use crate::scan::read::{Portion, REPLY_BYTES, ReadCall, Selection, rest_after};
 
 /// With `PositionNeed::Optional`, the shards without keys of the range must answer within the request timeout divided
@@ -307,6 +309,38 @@ impl Scanner {
         })
     }
 
+    /// Reads keys of a snapshot of a store without shards. The caller has checked permissions.
+    ///
+    /// # Errors
+    /// `invalid_cursor` if the snapshot does not cover the keys; as [`Scanner::read_unsharded`].
+    pub async fn read_snapshot_keys(
+        self: &Arc<Self>,
+        snapshot: &RangeSnapshot,
+        name: &str,
+        keys: &[Bytes],
+    ) -> Result<Entries> {
+        let is_within = keys.iter().all(|key| snapshot.span.contains(key));
+        let data = snapshot
+            .local()
+            .filter(|_| is_within && name == snapshot.namespace);
+        let data = Arc::clone(data.ok_or_else(other_range)?);
+        let (db, _) = self
+            .store
+            .backend
+            .resolve_namespace(&data.scoped.namespace)?;
+        let source = Source {
+            db: Db::clone(&db),
+            snapshot: data.snapshot.of_engine().clone(),
+            namespace: data.scoped.namespace.clone(),
+            shard: None,
+        };
+        let read = move |scanner: &Self, keys: &[Bytes]| {
+            let _frozen = data.time.freeze();
+            scanner.read_source(&source, keys)
+        };
+        self.show(self.read_within_budget(keys, read).await?)
+    }
+
     fn read_local(&self, data: &LocalData, span: &Span, selection: &Selection) -> Result<Portion> {
         let _frozen = data.time.freeze();
         let options = ScanOptions {
@@ -317,6 +351,7 @@ impl Scanner {
         let mut iter = self
             .store
             .iter_snapshot(&data.scoped, options, &data.snapshot)?;
+        iter.read_ahead(selection.demand.entries());
         let caller = &Caller::UNRESTRICTED;
         let snapshot = data.snapshot.clone();
         let mut typed =

@@ -51,7 +51,7 @@ use crate::scan::get::GetCall;
 use crate::scan::kept::{ExpireCall, KeepCall, ReadKeptCall};
 use crate::scan::keys::KeysCall;
 use crate::scan::mark::{ConfirmCall, MarkCall, RenewCall};
-use crate::scan::quick::QuickReadCall;
+use crate::scan::quick::{PrefetchCall, QuickReadCall};
 use crate::scan::read::{ReadAloneCall, ReadCall};
 use crate::stats::Stats;
 use crate::watch::Watcher;
@@ -160,6 +160,7 @@ impl Shards {
         rpc.register::<GetCall>(&self.scanner);
         rpc.register::<KeysCall>(&self.scanner);
         rpc.register::<QuickReadCall>(&self.scanner);
+        rpc.register::<PrefetchCall>(&self.scanner);
         rpc.register::<ConfirmCall>(&self.scanner);
         rpc.register::<LeaderCall>(&self.scanner);
         rpc.register::<MarkCall>(&self.scanner);

@@ -193,8 +193,10 @@ impl Client {
     pub(super) async fn multi_get(&mut self, keys: Vec<Vec<u8>>) -> Result<Vec<Found>> {
         let (namespace, level) = (self.shared.namespace, self.consistency());
         let get = |service: Service| async move {
-            let entries = service.multi_get(namespace, keys, level).await?.into_iter();
-            let found = entries.filter_map(|(key, entry)| Some(Found::of(&key, &entry?.entry)));
+            let keys: Vec<_> = keys.into_iter().map(Into::into).collect();
+            let entries = service.multi_get(namespace, &keys, level).await?;
+            let pairs = keys.iter().zip(entries);
+            let found = pairs.filter_map(|(key, entry)| Some(Found::of(key, &entry?.entry)));
             Ok(found.collect())
         };
         self.send(false, get).await

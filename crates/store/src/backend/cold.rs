@@ -67,13 +67,20 @@ pub enum Depth {
     Value,
 }
 
-/// Brings `keys` into memory, with all disk reads under way at once. Blocks.
-fn prefetch(db: &Db, namespace: &Namespace, keys: &[impl AsRef<[u8]>], depth: Depth) {
+impl Depth {
+    fn max_value_bytes(self) -> usize {
+        match self {
+            Self::Metadata => 0,
+            Self::Value => MAX_PREFETCHED_VALUE_BYTES,
+        }
+    }
+}
+
+/// Brings `keys` into memory, with all disk reads under way at once. Larger values than `max_value_bytes` stay on
+/// disk. Blocks.
+pub fn prefetch(db: &Db, namespace: &Namespace, keys: &[impl AsRef<[u8]>], max_value_bytes: usize) {
     let keys: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
-    let select = |len| match depth {
-        Depth::Value if len <= MAX_PREFETCHED_VALUE_BYTES => 0..len,
-        Depth::Value | Depth::Metadata => 0..0,
-    };
+    let select = |len| if len <= max_value_bytes { 0..len } else { 0..0 };
     let _ = db.prefetch_parts(namespace, &keys, &select);
 }
 
@@ -90,7 +97,7 @@ pub fn read_overlapped<T>(
         if let Some(result) = try_read(&read) {
             return result;
         }
-        prefetch(db, namespace, keys, depth);
+        prefetch(db, namespace, keys, depth.max_value_bytes());
     }
     read()
 }
@@ -130,7 +137,7 @@ impl ReadPlan {
             if group.keys.len() > 1
                 && let Ok((db, namespace)) = store.resolve_namespace(&group.namespace)
             {
-                prefetch(&db, &namespace, &group.keys, group.depth);
+                prefetch(&db, &namespace, &group.keys, group.depth.max_value_bytes());
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The state that a point read uses, at the consistency level that its client asked for.
+//! Runs a point read at the consistency level that its client asked for: barrier, read, confirm.
 
 use firn_engine::Namespace;
 use firn_replica::{Error as ReplicaError, ReadLevel};
@@ -9,55 +9,43 @@ use crate::error::Result;
 /// Attempts of a lease read before it falls back to a linearizable read.
 const MAX_LEASE_ATTEMPTS: usize = 2;
 
-/// One attempt of a read. Its result is valid only if [`Backend::confirm_read`] returns `true`.
-#[derive(Debug)]
-pub struct ReadPoint<'a> {
-    pub db: DbRef<'a>,
-    pub namespace: Namespace,
-    barrier: Option<firn_replica::ReadPoint>,
-    attempt: usize,
-}
-
 impl Backend {
-    /// Waits until the local state is new enough for a read. `attempt` counts from 0.
-    pub async fn begin_read(
-        &self,
+    /// Waits until the local state is new enough, and runs `read` on it. If the leader's lease has expired meanwhile,
+    /// the result does not count, and `read` runs again.
+    pub async fn read_consistently<'a, T, F>(
+        &'a self,
         namespace: &str,
         consistency: Consistency,
-        attempt: usize,
-    ) -> Result<ReadPoint<'_>> {
-        let (db, barrier) = match self {
-            Self::Local { db, .. } => (DbRef::Local(db), None),
-            Self::Node(node) => {
-                let level = match attempt {
-                    MAX_LEASE_ATTEMPTS.. => ReadLevel::Linearizable,
-                    _ => consistency.level(),
-                };
-                let barrier = node.read_barrier(level).await?;
-                (DbRef::Node(barrier.db.clone()), Some(barrier))
+        mut read: impl FnMut(DbRef<'a>, Namespace) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let mut attempt = 0;
+        loop {
+            let (db, barrier) = match self {
+                Self::Local { db, .. } => (DbRef::Local(db), None),
+                Self::Node(node) => {
+                    let level = match attempt {
+                        MAX_LEASE_ATTEMPTS.. => ReadLevel::Linearizable,
+                        _ => consistency.level(),
+                    };
+                    let barrier = node.read_barrier(level).await?;
+                    (DbRef::Node(barrier.db.clone()), Some((node, barrier)))
+                }
+            };
+            let namespace = self.namespace_in(&db, namespace)?;
+            let found = read(db, namespace).await?;
+            let Some((node, barrier)) = barrier else {
+                return Ok(found);
+            };
+            match node.confirm_lease(&barrier).await {
+                Ok(()) => return Ok(found),
+                Err(ReplicaError::NotLeader { .. } | ReplicaError::NoQuorum)
+                    if attempt < MAX_LEASE_ATTEMPTS => {}
+                Err(error) => return Err(error.into()),
             }
-        };
-        Ok(ReadPoint {
-            namespace: self.namespace_in(&db, namespace)?,
-            db,
-            barrier,
-            attempt,
-        })
-    }
-
-    /// Returns `false` if the leader's lease has expired during the read, which must then be repeated.
-    pub async fn confirm_read(&self, point: &ReadPoint<'_>) -> Result<bool> {
-        let (Self::Node(node), Some(barrier)) = (self, &point.barrier) else {
-            return Ok(true);
-        };
-        match node.confirm_lease(barrier).await {
-            Ok(()) => Ok(true),
-            Err(ReplicaError::NotLeader { .. } | ReplicaError::NoQuorum)
-                if point.attempt < MAX_LEASE_ATTEMPTS =>
-            {
-                Ok(false)
-            }
-            Err(error) => Err(error.into()),
+            attempt += 1;
         }
     }
 }

@@ -73,6 +73,11 @@ impl CollectionSnapshot {
         self.field_time_ms
     }
 
+    /// The snapshot of the whole database.
+    pub fn of_engine(&self) -> &Snapshot {
+        &self.snapshot
+    }
+
     /// The last version that the snapshot includes.
     pub fn version(&self) -> SeqNo {
         self.snapshot.seqno()

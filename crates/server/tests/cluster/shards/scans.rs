@@ -133,11 +133,11 @@ async fn stream(service: &Service, query: RangeQuery) -> RangeScan<Collected> {
 }
 
 async fn multi_get(service: &Service, keys: &[String]) -> Vec<Option<String>> {
-    let keys: Vec<_> = keys.iter().map(|key| key.as_bytes().to_vec()).collect();
-    let read = async || (service.multi_get("default", keys.clone(), Consistency::default())).await;
+    let keys: Vec<_> = keys.iter().map(|key| key.clone().into()).collect();
+    let read = async || (service.multi_get("default", &keys, Consistency::default())).await;
     let found = retry("multi-get", read).await.into_iter();
     found
-        .map(|(_, entry)| Some(String::from_utf8(entry?.entry.value.into_vec()).unwrap()))
+        .map(|entry| Some(String::from_utf8(entry?.entry.value.into_vec()).unwrap()))
         .collect()
 }
 
@@ -621,10 +621,10 @@ async fn a_shard_that_is_down_fails_only_the_reads_that_need_it() {
     assert_eq!(page(&service, query("", "p")).await.sink.pairs, all[..4]);
     assert!(marks(&store) > held);
 
-    let keys = vec![b"a".to_vec(), b"x".to_vec()];
+    let keys = ["a".into(), "x".into()];
     let (scanned, got) = tokio::join!(
         service.page(query("", ""), Collected::default()),
-        service.multi_get("default", keys, Consistency::default()),
+        service.multi_get("default", &keys, Consistency::default()),
     );
     for error in [scanned.unwrap_err(), got.unwrap_err()] {
         assert!(

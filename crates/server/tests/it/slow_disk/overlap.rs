@@ -107,6 +107,66 @@ async fn the_reads_of_one_http_request_overlap() {
     }
 }
 
+#[tokio::test]
+async fn the_reads_of_a_multi_get_at_a_snapshot_overlap() {
+    let slow = SlowServer::start(|_| {}).await;
+    load(&slow, &mut slow.resp().await, &["MSET"], VALUE_BYTES).await;
+    let snapshot = slow.server.send("POST", "/v1/snapshots", &[], b"").await;
+    let target = format!(
+        "/v1/mget?at={}",
+        snapshot.json()["snapshot"].as_str().unwrap()
+    );
+    let keys = names(|name| format!("{name:?}")).join(",");
+    let body = format!(r#"{{"keys":[{keys}]}}"#);
+    let request = async {
+        let reply = slow
+            .server
+            .send("POST", &target, &[], body.as_bytes())
+            .await;
+        assert_eq!(reply.text().matches(r#""value":"#).count(), KEYS);
+    };
+    assert_overlaps(&slow, &target, request).await;
+}
+
+#[tokio::test]
+async fn the_cold_gets_of_a_group_wait_on_one_thread() {
+    let slow = SlowServer::start(|_| {}).await;
+    load(&slow, &mut slow.resp().await, &["MSET"], VALUE_BYTES).await;
+    let gets = names(|name| format!(r#"{{"op":"get","key":{name:?}}}"#));
+    let body = format!(r#"{{"ops":[{}]}}"#, gets.join(","));
+    slow.disk().stop(DiskWait::Read);
+    let release = async {
+        eventually("a thread waits", async || slow.disk().stopped_threads() > 0).await;
+        assert_eq!(
+            slow.server.send("GET", "/livez", &[], b"").await.status,
+            200
+        );
+        assert_eq!(slow.disk().stopped_threads(), 1);
+        slow.disk().resume();
+    };
+    let request = async {
+        let group = slow.server.send("POST", "/v1/group", &[], body.as_bytes());
+        let (reply, ()) = tokio::join!(group, release);
+        assert_eq!(reply.text().matches(r#""value":"#).count(), KEYS);
+    };
+    assert_overlaps(&slow, "a group", request).await;
+}
+
+#[tokio::test]
+async fn a_cold_range_asks_for_its_blocks_together() {
+    for parameter in ["reverse=false", "reverse=true", "snapshot=true"] {
+        let slow = SlowServer::start(|_| {}).await;
+        load(&slow, &mut slow.resp().await, &["MSET"], VALUE_BYTES).await;
+        // This opens the table.
+        slow.server.send("GET", "/v1/keys/k0200", &[], b"").await;
+        let before = slow.disk().read_waits();
+        let target = format!("/v1/range?limit={KEYS}&{parameter}");
+        let reply = slow.server.send("GET", &target, &[], b"").await;
+        assert_eq!(reply.text().matches(r#""value":"#).count(), KEYS);
+        assert_eq!(slow.disk().read_waits() - before, 1, "{parameter}");
+    }
+}
+
 /// Time passes whenever it is read, so every event loop appears to be busy.
 #[derive(Debug)]
 struct BusyClock(ManualClock);

@@ -1,5 +1,6 @@
-//! The gets of a group. Those of one shard share a [quick read](firn_shard::scan::quick). A key that the quick read
-//! cannot answer, for example because it is not in memory, is read separately, so it delays no other.
+//! The gets of a group. Those of one shard share a [quick read](firn_shard::scan::quick). The keys that it cannot
+//! answer must delay no other. Most are just not in memory, so they are prefetched together, and share a second quick
+//! read. What is then left is read separately.
 
 use bytes::Bytes;
 use firn_common::BoxFuture;
@@ -15,6 +16,13 @@ use crate::request::group::step::{
 };
 
 const NAME: &str = "get";
+
+/// What has been tried for some keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Unread,
+    Prefetched,
+}
 
 /// Reads keys, which come with the indexes of their calls.
 pub(super) async fn together(
@@ -39,7 +47,7 @@ pub(super) async fn together(
         }
     });
     if !gets.is_empty() {
-        progress.then(read_first(part, gets, consistency));
+        progress.then(read_first(part, gets, consistency, Stage::Unread));
     }
     progress
 }
@@ -49,15 +57,11 @@ fn read_first(
     part: Part,
     mut gets: Vec<(usize, Bytes)>,
     consistency: Consistency,
+    stage: Stage,
 ) -> BoxFuture<'static, Progress> {
     Box::pin(async move {
         let mut progress = Progress::default();
-        let call = QuickReadCall {
-            namespace: part.namespace.to_string(),
-            keys: gets.iter().map(|(_, key)| key.clone()).collect(),
-            consistency,
-            max_value_bytes: MAX_VALUE_BYTES as u64,
-        };
+        let call = call_of(&part, &gets, consistency);
         let reads = match read_quickly(&part, &call).await {
             Ok(reads) => reads,
             Err(error) => {
@@ -68,6 +72,7 @@ fn read_first(
             }
         };
         let rest = gets.split_off(reads.len().min(gets.len()));
+        let mut unknown = Vec::new();
         for ((index, key), read) in gets.into_iter().zip(reads) {
             match read {
                 QuickRead::Missing => progress.finish(index, NAME, Ok(Answer::default())),
@@ -75,20 +80,48 @@ fn read_first(
                     progress.finish(index, NAME, answer_of(key, Ok(Some(found))))
                 }
                 QuickRead::TooLarge(bytes) => progress.finish(index, NAME, Err(too_large(bytes))),
-                QuickRead::Unknown => {
-                    let part = part.clone();
-                    progress.then_alone(move || alone(part, index, key, consistency));
-                }
+                QuickRead::Unknown => unknown.push((index, key)),
+            }
+        }
+        if stage == Stage::Unread && unknown.len() > 1 {
+            progress.then(read_from_disk(part.clone(), unknown, consistency));
+        } else {
+            for (index, key) in unknown {
+                let part = part.clone();
+                progress.then_alone(move || alone(part, index, key, consistency));
             }
         }
         if !rest.is_empty() {
             progress.then(async move {
                 part.demand.notified().await;
-                read_first(part, rest, consistency).await
+                read_first(part, rest, consistency, stage).await
             });
         }
         progress
     })
+}
+
+async fn read_from_disk(
+    part: Part,
+    gets: Vec<(usize, Bytes)>,
+    consistency: Consistency,
+) -> Progress {
+    let scanner = &part.service.shards().scanner;
+    tokio::select! {
+        biased;
+        () = scanner.prefetch(part.other_shard, call_of(&part, &gets, consistency)) => {}
+        _ = part.shard_failure() => {}
+    }
+    read_first(part, gets, consistency, Stage::Prefetched).await
+}
+
+fn call_of(part: &Part, gets: &[(usize, Bytes)], consistency: Consistency) -> QuickReadCall {
+    QuickReadCall {
+        namespace: part.namespace.to_string(),
+        keys: gets.iter().map(|(_, key)| key.clone()).collect(),
+        consistency,
+        max_value_bytes: MAX_VALUE_BYTES as u64,
+    }
 }
 
 async fn read_quickly(part: &Part, call: &QuickReadCall) -> Result<Vec<QuickRead>> {
