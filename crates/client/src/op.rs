@@ -104,9 +104,9 @@ impl Op<'_> {
 }
 
 /// Adds a member to the JSON of an operation, before its closing brace.
-pub(crate) fn add_idempotency_key(json: &mut Vec<u8>, key: &str) {
+pub(crate) fn add_member(json: &mut Vec<u8>, name: &str, text: &str) {
     json.pop();
-    push_text(json, "idempotency_key", key);
+    push_text(json, name, text);
     json.push(b'}');
 }
 

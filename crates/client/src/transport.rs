@@ -7,7 +7,7 @@
 //! | `policy`, `budget` | whether, where and when a call is retried |
 //! | `dispatcher` | which request gets the next connection |
 //! | `gather`, `group`, `group_reply` | collect waiting calls in a group, send it, and decode its reply |
-//! | `suspension` | turns groups or idempotency keys off for a while after the server has refused them |
+//! | `suspension` | turns groups, their IDs or idempotency keys off for a while after the server has refused them |
 //! | `direct`, `addresses` | which node gets a request |
 //! | `pool`, `silence` | connections, and the probes that distinguish a slow attempt from a lost one |
 

@@ -29,6 +29,17 @@ use crate::transport::{
 /// [`KV_MAX_WAIT`] can lower it.
 const SERVER_MAX_WAIT: Duration = Duration::from_secs(5);
 const KV_MAX_WAIT: &str = "kv-max-wait";
+/// The names under which a write carries its key, both in a query and in an operation of a group.
+pub(super) const IDEMPOTENCY_KEY: &str = "idempotency_key";
+const FIRST_ATTEMPT: &str = "first_attempt";
+
+/// What identifies a write for which the caller has chosen no key.
+pub(super) enum RandomKey {
+    /// An idempotency key.
+    Plain(String),
+    /// The ID of the group in which the write was first sent, and its index there.
+    FirstAttempt(String),
+}
 
 /// Shared by the calls that have failed in the same grouped request. They get the same jitter, so that they retry
 /// together, and they take only one token of the retry budget.
@@ -56,8 +67,8 @@ pub(super) struct Attempts<'a> {
     pub(super) deadline: Deadline,
     /// The dispatcher's permit to send an ungrouped request. The call usually keeps it between attempts.
     pub(super) permit: Option<Permit>,
-    /// The generated idempotency key. The first attempt chooses it, and retries reuse it.
-    pub(super) random_key: Option<String>,
+    /// The first attempt chooses this, and retries reuse it.
+    pub(super) random_key: Option<RandomKey>,
     opens_snapshot: bool,
     was_key_refused: bool,
     /// Started when the current attempt was sent.
@@ -121,31 +132,34 @@ impl<'a> Attempts<'a> {
 
     /// Whether a random idempotency key still has to be generated for this call.
     pub(super) fn needs_key(&self) -> bool {
-        self.policy.has_key && self.idempotency_key().is_none()
+        self.policy.has_key && self.named_key().is_none()
     }
 
-    pub(super) fn idempotency_key(&self) -> Option<&str> {
+    /// Returns the name and the text of the key that the next attempt carries.
+    pub(super) fn named_key(&self) -> Option<(&'static str, &str)> {
         if !self.policy.has_key {
             return None;
         }
-        self.random_key
-            .as_deref()
-            .or(self.transport.own_key.as_deref())
+        match &self.random_key {
+            Some(RandomKey::Plain(key)) => Some((IDEMPOTENCY_KEY, key)),
+            Some(RandomKey::FirstAttempt(place)) => Some((FIRST_ATTEMPT, place)),
+            None => Some((IDEMPOTENCY_KEY, self.transport.own_key.as_deref()?)),
+        }
     }
 
     /// Adds the idempotency key and the headers of a write to `request`.
     pub(super) fn complete(&mut self, mut request: ApiRequest) -> ApiRequest {
         if self.needs_key() {
-            self.random_key = Some(unique_id());
+            self.random_key = Some(RandomKey::Plain(unique_id()));
         }
-        if let Some(key) = self.idempotency_key() {
+        if let Some((name, key)) = self.named_key() {
             let separator = if request.target.contains('?') {
                 '&'
             } else {
                 '?'
             };
             let key = percent_encode(key.as_bytes(), false);
-            request.target += &format!("{separator}idempotency_key={key}");
+            request.target += &format!("{separator}{name}={key}");
         }
         let settings = &self.transport.settings;
         let max_wait = if settings.gives_way {
@@ -304,11 +318,13 @@ impl<'a> Attempts<'a> {
                 delay
             }
         });
+        let has_first_attempt = matches!(self.named_key(), Some((FIRST_ATTEMPT, _)));
         let decision = self.policy.on_failure(&FailedAttempt {
             error: &failed.error,
             has_timed_out: code.is_none() && duration >= self.policy.silence_limit / 2,
             is_of_one_op: failed.is_of_one_op,
             is_gateway_refusal: failed.is_gateway_refusal,
+            has_first_attempt,
             retry_after,
             duration,
             now,
@@ -329,6 +345,9 @@ impl<'a> Attempts<'a> {
                 .swap(true, Ordering::Relaxed)
         {
             shared.addresses.leave(address);
+        }
+        if decision.replaces_key {
+            self.random_key = Some(RandomKey::Plain(unique_id()));
         }
         if had_key && !self.policy.has_key {
             self.was_key_refused = code != Some(Code::LimitExceeded);

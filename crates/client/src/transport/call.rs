@@ -2,8 +2,8 @@
 //! carries the operations of many calls.
 //!
 //! A group carries only one attempt of each of its calls. Each call keeps its own deadline, idempotency key and retry
-//! state. The server recognizes a repeated write by its idempotency key, whether it comes alone or in a group. So a
-//! call may switch between the two ways from one attempt to the next.
+//! state. The server recognizes a repeated write by that key, or by its `first_attempt`, whether it comes alone or in a
+//! group. So a call may switch between the two ways from one attempt to the next.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::key_types::Consistency;
-use crate::op::{Op, add_idempotency_key};
+use crate::op::{Op, add_member};
 use crate::routes::RouteKey;
 use crate::task::locked;
 use crate::transport::attempts::{Attempts, SharedFailure};
@@ -80,7 +80,7 @@ impl Transport {
                     }
                     Outcome::Unsent => return Err(attempts.unsent_error()),
                     Outcome::GoAlone => is_groupable = false,
-                    Outcome::Repeat => {}
+                    Outcome::Repeat | Outcome::IdRefused => {}
                 }
                 continue;
             }
@@ -123,12 +123,13 @@ impl Transport {
         let member = || {
             let mut json = Vec::with_capacity(op.estimated_bytes());
             op.encode(&mut json);
-            if let Some(key) = attempts.idempotency_key() {
-                add_idempotency_key(&mut json, key);
+            if let Some((name, key)) = attempts.named_key() {
+                add_member(&mut json, name, key);
             }
             Member {
                 json,
                 needs_key: attempts.needs_key(),
+                is_keyless: !attempts.policy.has_key,
                 deadline: attempts.deadline,
                 queued_at: Instant::now(),
                 expiring_key: attempts.expiring_key(),
@@ -173,16 +174,17 @@ impl Transport {
             .deadline
             .after_wait(queued_at, send_record.answered_at);
         attempts.record_sending(send_record.address, send_record.age);
-        if attempts.needs_key() && !matches!(received, Some(Some(Outcome::Done(_)))) {
-            attempts.random_key = Some(send_record.key_of(handle.position));
-        }
-        match received {
+        let outcome = match received {
             Some(Some(outcome)) => outcome,
             Some(None) => lost_group(ErrorKind::Unknown),
             None => handle
                 .late_outcome()
                 .unwrap_or_else(|| Outcome::failed_alone(attempts.time_out())),
+        };
+        if attempts.needs_key() && !matches!(outcome, Outcome::Done(_) | Outcome::IdRefused) {
+            attempts.random_key = send_record.key_of(handle.position);
         }
+        outcome
     }
 
     /// Returns how much longer a grouped call may wait: for the reply if its group has been sent, and otherwise for the

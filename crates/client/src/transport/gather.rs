@@ -24,8 +24,9 @@
 //! 1. Each group has a task of its own, so no call depends on another call's future being polled.
 //! 2. The calls of a group come from one runtime, which also runs the group's task. So a runtime that is blocked or
 //!    shuts down delays no call of another runtime.
-//! 3. A call that leaves its group and finds no [`SendRecord`] is never sent. The group publishes that record before it
-//!    checks which calls have left, and a call leaves before it checks for the record.
+//! 3. A call that leaves its group and finds no [`SendRecord`] is never sent. A call that finds one learns its key from it.
+//!    The group checks which calls have left and publishes the record under one lock, and a call leaves before it
+//!    checks for the record.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -38,7 +39,7 @@ use crate::key_types::{Consistency, Durability};
 use crate::op::Op;
 use crate::stopwatch::Stopwatch;
 use crate::task::locked;
-use crate::transport::attempts::SharedFailure;
+use crate::transport::attempts::{RandomKey, SharedFailure};
 use crate::transport::deadline::Deadline;
 use crate::transport::dispatcher::{Dispatcher, Permit, QueueId};
 use crate::transport::group_reply::OpResult;
@@ -77,6 +78,8 @@ pub(super) enum Outcome {
     /// The operation was not run, or is a read. Retry it at once: the client has since suspended groups, or stopped
     /// using the node.
     Repeat,
+    /// The server has refused the group's ID, and has run nothing. Retry at once, and forget that ID.
+    IdRefused,
 }
 
 impl Outcome {
@@ -87,22 +90,40 @@ impl Outcome {
 }
 
 /// When and where a group was sent.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct SendRecord {
     pub(super) address: usize,
     pub(super) age: Stopwatch,
     /// When the client had last received a reply, as of the time the group was sent.
     pub(super) answered_at: Instant,
-    /// A random number. The call at position `n` in the group gets the idempotency key `first_key + n`. A random key
-    /// for each call would take a fifth of the client's time, because each needs a system call.
-    pub(super) first_key: u128,
+    /// The group's ID, or else the prefix of its generated keys. A random key for each call would take a fifth of the
+    /// client's time, because each needs a system call.
+    pub(super) random: u128,
+    /// Whether the request has a `group_id`.
+    pub(super) has_id: bool,
+    /// The positions of the calls that were not sent, in ascending order.
+    pub(super) skipped: Vec<usize>,
 }
 
 impl SendRecord {
-    /// Returns the generated idempotency key for the call at `position` in the group. A call that already has a key
-    /// does not use it.
-    pub(super) fn key_of(&self, position: usize) -> String {
-        format!("{:032x}", self.first_key.wrapping_add(position as u128))
+    pub(super) fn group_id(&self) -> Option<String> {
+        self.has_id.then(|| format!("{:032x}", self.random))
+    }
+
+    /// Returns the text that identifies the operation at `index` in the request, unless that has a key already.
+    pub(super) fn key_text(&self, index: usize) -> String {
+        format!("{:032x}-{index}", self.random)
+    }
+
+    /// Returns the key for the retries of the call at `position` in the group, or `None` if it was not sent.
+    pub(super) fn key_of(&self, position: usize) -> Option<RandomKey> {
+        let skipped_before = self.skipped.binary_search(&position).err()?;
+        let text = self.key_text(position - skipped_before);
+        Some(if self.has_id {
+            RandomKey::FirstAttempt(text)
+        } else {
+            RandomKey::Plain(text)
+        })
     }
 }
 
@@ -110,8 +131,10 @@ impl SendRecord {
 pub(super) struct Member {
     /// The operation, encoded as JSON.
     pub(super) json: Vec<u8>,
-    /// Whether the group must add an idempotency key.
+    /// Whether the group must identify the write, by its ID or by adding an idempotency key.
     pub(super) needs_key: bool,
+    /// Whether the call must go without a key. The ID of a group would act as one.
+    pub(super) is_keyless: bool,
     pub(super) deadline: Deadline,
     pub(super) queued_at: Instant,
     /// For the retry of a write that may have been applied, the age of its idempotency key. The call is not sent if
@@ -137,7 +160,7 @@ impl CallHandle {
     }
 
     pub(super) fn send_record(&self) -> Option<SendRecord> {
-        *self.send_record.borrow()
+        self.send_record.borrow().clone()
     }
 
     /// Leaves the group, and returns when and where the group was sent. If it returns `None`, the call will never be
@@ -187,8 +210,11 @@ impl Gathering {
         std::mem::take(&mut *locked(&self.group.members))
     }
 
-    pub(super) fn publish(&self, send_record: SendRecord) {
-        self.group.send_record.send_replace(Some(send_record));
+    /// Publishes the record that `board` returns. No call can check for the record while `board` runs.
+    pub(super) fn publish(&self, board: impl FnOnce() -> SendRecord) {
+        self.group
+            .send_record
+            .send_modify(|record| *record = Some(board()));
     }
 
     /// Resolves when no call waits for the group any more.
@@ -218,6 +244,8 @@ pub(super) struct Groups {
     /// Turns grouping off for a while if the server refuses groups, or if it limits the rate, where groups gain
     /// nothing.
     pub(super) suspension: Suspension,
+    /// Turns the IDs of groups off for a while if the server refuses them.
+    pub(super) id_suspension: Suspension,
     /// Whether the last get returned a value too large for a group. If so, gets are sent alone. Otherwise each further
     /// large value would be requested twice: in a group, and then alone.
     are_values_large: AtomicBool,

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | has a line for each operation | get their own results and errors |
 //! | breaks off, or never comes | fail together, except those whose line has arrived |
+//! | refuses the group's ID | were not run, and are sent again with keys of their own; IDs are suspended |
 //! | is a permanent error, such as a proxy's 404 | were not run, and are sent alone; grouping is suspended |
 
 #[cfg(test)]
@@ -23,11 +24,11 @@ use crate::backoff::random_128;
 use crate::error::{Error, ErrorKind};
 use crate::key_types::{Durability, durability_of};
 use crate::lines::Lines;
-use crate::op::{add_idempotency_key, encode_ops};
+use crate::op::{add_member, encode_ops};
 use crate::routes::{Node, RouteKey};
 use crate::stopwatch::Stopwatch;
 use crate::task::locked;
-use crate::transport::attempts::SharedFailure;
+use crate::transport::attempts::{IDEMPOTENCY_KEY, SharedFailure};
 use crate::transport::direct::{Reply, is_refusal_of_node};
 use crate::transport::gather::{Caller, Gathering, Lane, Outcome, SendRecord};
 use crate::transport::group_reply::Line;
@@ -42,6 +43,8 @@ type Attempt<T> = Result<T, AttemptError>;
 struct Flight<'a> {
     transport: &'a Transport,
     is_write: bool,
+    /// Whether the request has a `group_id`.
+    has_id: bool,
     /// The channels to the calls, indexed like the operations in the request. `None` once a call has got its outcome.
     callers: Vec<Option<Caller>>,
     unanswered: usize,
@@ -84,44 +87,56 @@ impl Transport {
     ) -> Option<(Flight<'_>, ApiRequest, AttemptPlan)> {
         let lane = gathering.lane();
         let members = gathering.close();
-        let send_record = SendRecord {
+        let groups = &self.shared.groups;
+        let has_id = members.iter().any(|(member, _)| member.needs_key)
+            && !members.iter().any(|(member, _)| member.is_keyless)
+            && !groups.id_suspension.is_active();
+        let mut send_record = SendRecord {
             address: lane.address.unwrap_or(self.current_address()),
             age: Stopwatch::start(),
             answered_at: self.answered_at(),
-            first_key: random_128(),
+            random: random_128(),
+            has_id,
+            skipped: Vec::new(),
         };
-        gathering.publish(send_record);
         let now = send_record.age.started_at();
-        let is_suspended = self.shared.groups.suspension.is_active();
+        let is_suspended = groups.suspension.is_active();
         let mut callers = Vec::with_capacity(members.len());
         let mut ops = Vec::with_capacity(members.len());
         let mut time_left = Duration::ZERO;
-        for (position, (mut member, caller)) in members.into_iter().enumerate() {
-            let deadline = member
-                .deadline
-                .after_wait(member.queued_at, send_record.answered_at);
-            let is_key_stale = member
-                .expiring_key
-                .is_some_and(|age| age.elapsed() >= REPEAT_LIMIT);
-            if caller.is_closed() || is_key_stale || deadline.time_to_start(now).is_zero() {
-                drop(caller.send(Outcome::Unsent));
-            } else if is_suspended {
-                drop(caller.send(Outcome::Repeat));
-            } else {
-                if member.needs_key {
-                    add_idempotency_key(&mut member.json, &send_record.key_of(position));
+        gathering.publish(|| {
+            for (position, (mut member, caller)) in members.into_iter().enumerate() {
+                let deadline = member
+                    .deadline
+                    .after_wait(member.queued_at, send_record.answered_at);
+                let is_key_stale = member
+                    .expiring_key
+                    .is_some_and(|age| age.elapsed() >= REPEAT_LIMIT);
+                if caller.is_closed() || is_key_stale || deadline.time_to_start(now).is_zero() {
+                    send_record.skipped.push(position);
+                    drop(caller.send(Outcome::Unsent));
+                } else if is_suspended {
+                    send_record.skipped.push(position);
+                    drop(caller.send(Outcome::Repeat));
+                } else {
+                    if member.needs_key && !has_id {
+                        let key = send_record.key_text(ops.len());
+                        add_member(&mut member.json, IDEMPOTENCY_KEY, &key);
+                    }
+                    time_left = time_left.max(deadline.time_left(now));
+                    callers.push(Some(caller));
+                    ops.push(member.json);
                 }
-                time_left = time_left.max(deadline.time_left(now));
-                callers.push(Some(caller));
-                ops.push(member.json);
             }
-        }
+            send_record.clone()
+        });
         if ops.is_empty() {
             return None;
         }
         let flight = Flight {
             transport: self,
             is_write: lane.is_write,
+            has_id,
             unanswered: callers.len(),
             has_answer: false,
             callers,
@@ -132,17 +147,26 @@ impl Transport {
             time_left,
             silence_policy: lane.silence_policy,
         };
-        Some((flight, request_of(lane, &ops), plan))
+        let request = request_of(lane, send_record.group_id().as_deref(), &ops);
+        Some((flight, request, plan))
     }
 }
 
-fn request_of(lane: &Lane, ops: &[Vec<u8>]) -> ApiRequest {
-    // Only writes have a durability, and only gets a consistency.
-    let target = match (lane.durability, lane.consistency.parameter()) {
-        (Some(durability), _) => format!("{GROUP_TARGET}?durability={}", durability.name()),
-        (None, Some(consistency)) => format!("{GROUP_TARGET}?consistency={consistency}"),
-        (None, None) => GROUP_TARGET.to_owned(),
-    };
+fn request_of(lane: &Lane, group_id: Option<&str>, ops: &[Vec<u8>]) -> ApiRequest {
+    let consistency = lane.consistency.parameter();
+    let parameters = [
+        ("durability", lane.durability.map(Durability::name)),
+        ("consistency", consistency.as_deref()),
+        ("group_id", group_id),
+    ];
+    let mut target = GROUP_TARGET.to_owned();
+    let mut separator = '?';
+    for (name, value) in parameters {
+        if let Some(value) = value {
+            target += &format!("{separator}{name}={value}");
+            separator = '&';
+        }
+    }
     let mut request = ApiRequest::new(Method::POST, target);
     request.headers.push(("accept", NDJSON.into()));
     request.idempotent = !lane.is_write;
@@ -241,6 +265,14 @@ impl Flight<'_> {
 
     /// Fails or repeats the calls whose result has not arrived.
     fn fail(self, failed: &AttemptError) {
+        let code = failed.error.code();
+        if self.has_id && matches!(code, Some(Code::Unsupported | Code::UnknownParameter)) {
+            self.transport.shared.groups.id_suspension.begin();
+            for caller in self.callers.into_iter().flatten() {
+                drop(caller.send(Outcome::IdRefused));
+            }
+            return;
+        }
         let was_not_run = is_refusal_of_groups(failed);
         if was_not_run || failed.is_rate_limit_of_store() {
             self.transport.shared.groups.suspension.begin();

@@ -35,6 +35,10 @@
 //! A server may be unable to store an idempotency key, for example on a full disk. If the client has generated that
 //! key, and the write is not in doubt, the write is sent again without it.
 //!
+//! A key for each write of a group would cost the server a stored result for each. So the group has one random
+//! `group_id`, and a write that has no key yet is identified by that ID and its index. Each later attempt of it carries
+//! `first_attempt=ID-INDEX` in place of `idempotency_key`. This counts as a random key in all rules.
+//!
 //! # What follows an attempt
 //!
 //! A call is *certain* until an attempt of a write may have been applied. To *move on* is to retry at the next address.
@@ -47,6 +51,7 @@
 //! | `log_poisoned`, `version_too_old` | moves on, and gives up after one such error for each address | the same |
 //! | `rate_limited`, `key_locked` | backs off, and retries at the same address | the same |
 //! | `unsupported`, with a random key | is sent again at once, without the key | gives up |
+//! | `unknown_parameter`, with `first_attempt` | is sent again at once, with a new random key | as for `log_poisoned` |
 //! | `condition_failed`, `wrong_type`, `invalid_argument` | fails with that error | the same: it is the stored result |
 //! | any other error | gives up | gives up |
 //!
@@ -56,8 +61,12 @@
 //!
 //! * **Moving on.** New calls begin at the next address too. After a `no_leader` for one call of a group, they follow
 //!   only when that call has succeeded elsewhere.
-//! * **Groups.** Each write has its own idempotency key, so each call retries by itself, in another group or alone. If
-//!   a whole group fails, its calls retry together, and take one token of the budget.
+//! * **Groups.** Each call retries by itself, in another group or alone. If a whole group fails, its calls retry
+//!   together, and take one token of the budget.
+//! * **Servers without group IDs.** A sharded store refuses an ID with `unsupported`, and version 0.1.5 with
+//!   `unknown_parameter`. That is no failure: the calls are sent again at once, and for 10 s each write in a group gets
+//!   a key of its own. Version 0.1.5 also refuses a whole group that contains a `first_attempt`. Its calls then go
+//!   alone, and the table applies.
 //! * **Gateways.** A 429 from a proxy counts as `rate_limited`, and a 503 as `no_response`. After either, the retry
 //!   takes a token, its backoff is at least the seconds of `Retry-After`, and the calls of a group stay in groups. The
 //!   `Retry-After` of a 503 is ignored if it is over half of the call's remaining time.
@@ -156,6 +165,8 @@ pub(super) struct FailedAttempt<'a> {
     pub(super) is_of_one_op: bool,
     /// Whether a proxy has answered with 429 or 503 in place of the store.
     pub(super) is_gateway_refusal: bool,
+    /// Whether the call is identified by `first_attempt`, which an old server does not know.
+    pub(super) has_first_attempt: bool,
     pub(super) retry_after: Option<Duration>,
     pub(super) duration: Duration,
     pub(super) now: Instant,
@@ -168,6 +179,12 @@ pub(super) struct FailedAttempt<'a> {
     pub(super) has_had_reply: bool,
     /// A random number from 0 to 1, for the jitter of the backoff.
     pub(super) random: f64,
+}
+
+impl FailedAttempt<'_> {
+    fn is_first_attempt_refused(&self) -> bool {
+        self.has_first_attempt && self.error.code() == Some(Code::UnknownParameter)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -190,6 +207,8 @@ pub(super) struct Decision {
     /// Whether the call gives up its connection permit during the backoff. An ungrouped call usually keeps the permit,
     /// so that a busy store gets fewer requests.
     pub(super) frees_connection: bool,
+    /// The call replaces its `first_attempt` with a new random key.
+    pub(super) replaces_key: bool,
 }
 
 /// What may help after a failed attempt.
@@ -266,6 +285,10 @@ impl Policy {
             self.has_key = false;
             return decision;
         }
+        if failed.is_first_attempt_refused() && !self.is_in_doubt {
+            decision.replaces_key = true;
+            return decision;
+        }
         self.is_in_doubt |= self.start.is_write && failed.error.is_outcome_unknown();
         let remedy = self.remedy(failed);
         let is_of_some_keys = matches!(code, Some(Code::NoLeader | Code::KeyLocked));
@@ -308,6 +331,7 @@ impl Policy {
         match (&failed.error.kind, failed.error.code()) {
             (ErrorKind::Tls | ErrorKind::Protocol, _) => Remedy::OtherAddress,
             (_, Some(Code::LogPoisoned | Code::VersionTooOld)) => Remedy::OtherAddress,
+            _ if failed.is_first_attempt_refused() => Remedy::OtherAddress,
             (_, Some(Code::NoLeader)) if is_brief && has_waited => Remedy::Nothing,
             (_, Some(Code::DeadlineExceeded)) if is_brief => Remedy::Nothing,
             (ErrorKind::Unreachable, _) => Remedy::FailOver,

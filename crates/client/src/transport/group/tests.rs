@@ -67,13 +67,46 @@ fn idempotency_key(request: &Request, index: usize) -> String {
         .to_owned()
 }
 
+fn group_id(request: &Request) -> Option<&str> {
+    Some(request.line.split_once("group_id=")?.1)
+}
+
+/// What the retries of a write in this group must carry.
+fn first_attempt(request: &Request, index: usize) -> String {
+    format!("{}-{index}", group_id(request).unwrap())
+}
+
+fn plain_put(key: &str) -> Value {
+    json!({"op": "put", "key": key, "value": "x"})
+}
+
+fn put_with_member(key: &str, name: &str, text: &str) -> Value {
+    let mut op = plain_put(key);
+    op[name] = text.into();
+    op
+}
+
+/// Refuses a write with `first_attempt` as version 0.1.5 does: first its group, and then its own request.
+async fn refuse_first_attempt(mock: &mut Mock, place: &str) {
+    let group = mock.next().await;
+    assert_eq!(group.ops(), [put_with_member("a", "first_attempt", place)]);
+    group.refuse(Code::InvalidArgument).await;
+    let alone = mock.next().await;
+    assert_eq!(alone.line, format!("PUT /v1/keys/a?first_attempt={place}"));
+    alone.refuse(Code::UnknownParameter).await;
+}
+
 /// Answers the next requests, and describes each by its line and the keys of its operations.
 async fn answer_requests(mock: &mut Mock, count: usize) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     for _ in 0..count {
         let request = mock.next().await;
         if request.line.starts_with("POST") {
-            seen.insert(format!("{} {}", request.line, request.keys().concat()));
+            let line = match group_id(&request) {
+                Some(id) => request.line.replace(id, "ID"),
+                None => request.line.clone(),
+            };
+            seen.insert(format!("{line} {}", request.keys().concat()));
             request.answer_all().await;
         } else {
             seen.insert(request.line.split('?').next().unwrap().to_owned());
@@ -137,9 +170,9 @@ async fn calls_share_a_group_only_if_their_requests_are_alike() {
     tokio::spawn(async move { client.put("large", vec![0; 4 << 10]).await });
     let expected = [
         "POST /v1/group ab",
-        "POST /v1/group cd",
         "POST /v1/group f",
-        "POST /v1/group?durability=buffered e",
+        "POST /v1/group?durability=buffered&group_id=ID e",
+        "POST /v1/group?group_id=ID cd",
         "PUT /v1/keys/large",
     ];
     assert_eq!(
@@ -160,9 +193,9 @@ async fn a_group_of_gets_has_one_level_of_consistency() {
     put(&client, "f");
     let expected = [
         "POST /v1/group c",
-        "POST /v1/group ef",
         "POST /v1/group?consistency=lease b",
         "POST /v1/group?consistency=stale ad",
+        "POST /v1/group?group_id=ID ef",
     ];
     assert_eq!(
         Vec::from_iter(answer_requests(&mut mock, 4).await),
@@ -234,31 +267,37 @@ async fn each_call_gets_its_own_outcome_when_its_line_arrives() {
 }
 
 #[tokio::test]
-async fn only_the_calls_without_a_line_are_repeated_and_keep_their_keys() {
+async fn only_the_calls_without_a_line_are_repeated_and_name_their_first_attempt() {
     let (mut mock, client) = start().await;
     let calls = ["a", "b", "c"].map(|key| put(&client, key));
     let mut first = mock.next().await;
-    let keys = [0, 1, 2].map(|index| idempotency_key(&first, index));
-    assert_eq!(BTreeSet::from(keys.clone()).len(), 3);
+    assert_eq!(first.ops(), ["a", "b", "c"].map(plain_put));
+    let expected = [("a", 0), ("c", 2)]
+        .map(|(key, index)| put_with_member(key, "first_attempt", &first_attempt(&first, index)));
     first.begin_lines().await;
     first.send_line(json!({"index": 1, "version": 7})).await;
     let [a, b, c] = calls;
     assert_eq!(b.await.unwrap().unwrap().version, 7);
     drop(first);
 
-    let mut repeated = BTreeSet::new();
+    let mut repeated = Vec::new();
     while repeated.len() < 2 {
         let retry = mock.next().await;
-        repeated.extend((0..retry.ops().len()).map(|index| idempotency_key(&retry, index)));
+        assert_eq!(group_id(&retry), None);
+        repeated.extend(retry.ops());
         retry.answer_all().await;
     }
-    assert_eq!(repeated, BTreeSet::from([keys[0].clone(), keys[2].clone()]));
+    assert_eq!(repeated.len(), expected.len());
+    assert!(
+        expected.iter().all(|op| repeated.contains(op)),
+        "{repeated:?}"
+    );
     a.await.unwrap().unwrap();
     c.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_write_keeps_its_key_behind_a_call_that_was_not_sent() {
+async fn a_write_knows_its_index_behind_a_call_that_was_not_sent() {
     let mut mock = Mock::start().await;
     let client = Client::builder(&mock.address)
         .connections(1)
@@ -271,11 +310,11 @@ async fn a_write_keeps_its_key_behind_a_call_that_was_not_sent() {
     cancelled.abort();
     assert!(cancelled.await.unwrap_err().is_cancelled());
     drop(permit);
-    let key = idempotency_key(&mock.next().await, 0);
+    let place = first_attempt(&mock.next().await, 0);
     let retry = mock.next().await;
     assert_eq!(
         retry.line,
-        format!("PUT /v1/keys/kept?idempotency_key={key}")
+        format!("PUT /v1/keys/kept?first_attempt={place}")
     );
     retry.acknowledge().await;
     kept.await.unwrap().unwrap();
@@ -411,17 +450,98 @@ async fn calls_go_alone_for_a_while_after_a_group_is_refused() {
     tokio::time::advance(Duration::from_secs(10)).await;
     tokio::time::resume();
     put(&client, "d");
-    assert_eq!(mock.next().await.line, "POST /v1/group");
+    assert!(group_id(&mock.next().await).is_some());
+}
+
+#[tokio::test]
+async fn writes_get_keys_of_their_own_for_a_while_after_an_id_is_refused() {
+    for code in [Code::Unsupported, Code::UnknownParameter] {
+        let (mut mock, client) = start().await;
+        let calls = ["a", "b"].map(|key| put(&client, key));
+        let refused = mock.next().await;
+        let id = group_id(&refused).unwrap().to_owned();
+        refused.refuse(code).await;
+        let mut keys = BTreeSet::new();
+        while keys.len() < calls.len() {
+            let retry = mock.next().await;
+            assert_eq!(retry.line, "POST /v1/group");
+            keys.extend((0..retry.ops().len()).map(|index| idempotency_key(&retry, index)));
+            retry.answer_all().await;
+        }
+        assert!(keys.iter().all(|key| !key.contains(&id)));
+        for call in calls {
+            call.await.unwrap().unwrap();
+        }
+
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(10)).await;
+        tokio::time::resume();
+        put(&client, "c");
+        assert_ne!(group_id(&mock.next().await).unwrap(), id);
+    }
+}
+
+#[tokio::test]
+async fn a_write_without_a_key_never_travels_under_an_id() {
+    let (mut mock, client) = start().await;
+    let mut keyless = client.clone();
+    keyless.transport.settings.idempotency_keys = false;
+    // This gives both writes the same silence policy, so that they share a group.
+    keyless.transport.settings.repeat_writes = true;
+    put(&keyless, "a");
+    put(&client, "b");
+    let group = mock.next().await;
+    assert_eq!(group.line, "POST /v1/group");
+    let keyed = put_with_member("b", "idempotency_key", &idempotency_key(&group, 1));
+    assert_eq!(group.ops(), [plain_put("a"), keyed]);
+}
+
+#[tokio::test]
+async fn a_certain_write_takes_a_new_key_at_an_old_node() {
+    let (mut mock, client) = start().await;
+    let call = put(&client, "a");
+    let first = mock.next().await;
+    let place = first_attempt(&first, 0);
+    first.answer_each(|_| error_line(Code::NoLeader)).await;
+    refuse_first_attempt(&mut mock, &place).await;
+    let last = mock.next().await;
+    assert!(last.line.starts_with("PUT /v1/keys/a?idempotency_key="));
+    assert!(!last.line.contains(&place));
+    last.acknowledge().await;
+    call.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_write_in_doubt_leaves_an_old_node_for_another() {
+    let mut new = Mock::start().await;
+    let mut old = Mock::start().await;
+    let client = busy(Client::builder(&format!("{},{}", new.address, old.address)));
+    let call = put(&client, "a");
+    let place = first_attempt(&new.next().await, 0);
+    refuse_first_attempt(&mut old, &place).await;
+    let last = new.next().await;
+    assert_eq!(last.line, format!("PUT /v1/keys/a?first_attempt={place}"));
+    last.acknowledge().await;
+    call.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_write_in_doubt_ends_unknown_if_only_old_nodes_answer() {
+    let (mut mock, client) = start().await;
+    let call = put(&client, "a");
+    let place = first_attempt(&mock.next().await, 0);
+    refuse_first_attempt(&mut mock, &place).await;
+    assert!(matches!(error_of(call).await.kind, ErrorKind::Unknown));
 }
 
 #[tokio::test]
 async fn a_write_in_doubt_keeps_its_key_and_its_doubt_through_the_fallback() {
     let (mut mock, client) = start().await;
     let call = put(&client, "a");
-    let key = idempotency_key(&mock.next().await, 0);
+    let place = first_attempt(&mock.next().await, 0);
     mock.next().await.respond(404, "", "a proxy's page").await;
     let alone = mock.next().await;
-    assert_eq!(alone.line, format!("PUT /v1/keys/a?idempotency_key={key}"));
+    assert_eq!(alone.line, format!("PUT /v1/keys/a?first_attempt={place}"));
     alone.refuse(Code::PermissionDenied).await;
     assert!(matches!(error_of(call).await.kind, ErrorKind::Unknown));
 }
@@ -446,7 +566,11 @@ async fn a_group_that_a_gateway_limits_is_sent_again_as_a_group() {
         let (mut mock, client) = start().await;
         let call = put(&client, "a");
         let first = mock.next().await;
-        let ops = first.ops();
+        let ops = [put_with_member(
+            "a",
+            "first_attempt",
+            &first_attempt(&first, 0),
+        )];
         first.respond(429, headers, "Too Many Requests").await;
         let server = async {
             let retry = mock.next().await;
@@ -477,10 +601,8 @@ async fn a_refused_idempotency_key_is_left_out() {
         .answer_each(|_| error_line(Code::Unsupported))
         .await;
     let retry = mock.next().await;
-    assert_eq!(
-        retry.ops(),
-        [json!({"op": "put", "key": "a", "value": "x"})]
-    );
+    assert_eq!(retry.line, "POST /v1/group");
+    assert_eq!(retry.ops(), [plain_put("a")]);
     retry.answer_all().await;
     call.await.unwrap().unwrap();
     assert!(client.transport.shared.keyless.is_active());
@@ -491,10 +613,7 @@ async fn a_write_of_a_reserved_key_goes_alone_from_then_on() {
     let (mut mock, client) = start().await;
     let call = put(&client, "a");
     let group = mock.next().await;
-    let alone = format!(
-        "PUT /v1/keys/a?idempotency_key={}",
-        idempotency_key(&group, 0)
-    );
+    let alone = format!("PUT /v1/keys/a?first_attempt={}", first_attempt(&group, 0));
     group.answer_each(|_| error_line(Code::KeyLocked)).await;
     let second = mock.next().await;
     assert_eq!(second.line, alone);
