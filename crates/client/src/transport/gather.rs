@@ -24,7 +24,7 @@
 //! 1. Each group has a task of its own, so no call depends on another call's future being polled.
 //! 2. The calls of a group come from one runtime, which also runs the group's task. So a runtime that is blocked or
 //!    shuts down delays no call of another runtime.
-//! 3. A call that leaves its group and finds no [`SendRecord`] is never sent. A call that finds one learns its key from it.
+//! 3. A call that leaves its group and finds no [`SendRecord`] is never sent. The record tells any other call its key.
 //!    The group checks which calls have left and publishes the record under one lock, and a call leaves before it
 //!    checks for the record.
 
