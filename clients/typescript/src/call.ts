@@ -12,17 +12,15 @@ import type { Kind, Lane } from './dispatcher.js';
 import { errorOf, FirnError, OutcomeUnknown } from './errors.js';
 import { Flight, type Plan } from './flight.js';
 import type { Op } from './op.js';
-import { isRetried, leavesDoubt } from './policy.js';
+import { isRetried, leavesDoubt, type Start } from './policy.js';
 import { newIdempotencyKey } from './random.js';
-import { type Failure, Retries } from './retry.js';
+import { type Failure, type Key, Retries } from './retry.js';
 import type { Session } from './session.js';
 import { hasPassed, sleep } from './time.js';
 import type { Transport } from './transport.js';
 import { type Connection, type Outcome, Waiter } from './waiter.js';
 import type { Message } from './wire.js';
 
-/** How long writes go without a key after the store has refused one. It may be upgraded meanwhile. */
-const KEYLESS_PERIOD_MS = 10_000;
 /** How long the store may hold a write in favour of an older transaction, unless `KV-Max-Wait` allows less. */
 const SERVER_MAX_WAIT_MS = 5_000;
 const HINT_TIMEOUT_MS = 1_000;
@@ -59,7 +57,11 @@ export interface Work {
 export class Call {
   private readonly session: Session;
   private readonly deadline: Deadline;
-  private readonly key: string | undefined;
+  private readonly keyOrigin: Start['key'];
+  /** A random key is drawn when the first attempt is sent. */
+  private key: Key | undefined;
+  /** That of the latest attempt, if it was queued. */
+  private waiter: Waiter | undefined;
   /** Is removed when the call must go alone from then on. */
   private op: Op | undefined;
   private request: Request | undefined;
@@ -76,7 +78,8 @@ export class Call {
     const isPatient = session.isPatient && !renewal && !work.isHint;
     this.session = session;
     this.deadline = new Deadline(work.isHint ? HINT_TIMEOUT_MS : transport.timeoutMs, { isPatient });
-    this.key = work.isWrite ? this.chooseKey() : undefined;
+    this.keyOrigin = work.isWrite ? this.chooseKeyOrigin() : 'none';
+    if (work.ownKey !== undefined) this.key = { name: 'idempotency_key', text: work.ownKey };
     this.op = work.op;
   }
 
@@ -85,6 +88,7 @@ export class Call {
       for (;;) {
         if (this.transport.signal?.aborted) throw this.unsentError();
         const outcome = await this.attempt();
+        if (outcome.kind !== 'result' && outcome.kind !== 'idRefused') this.key ??= this.waiter?.keyForRetries();
         switch (outcome.kind) {
           case 'result':
             this.recordSuccess(outcome.address);
@@ -94,6 +98,8 @@ export class Call {
             break;
           case 'alone':
             this.op = undefined;
+            break;
+          case 'idRefused':
             break;
           case 'failure':
             await this.prepareRetry({ error: outcome.error, attempt: outcome.attempt, isOfOneOp: false });
@@ -113,30 +119,36 @@ export class Call {
     }
   }
 
-  private chooseKey(): string | undefined {
+  private chooseKeyOrigin(): Start['key'] {
     const { ownKey } = this.work;
     if (ownKey === undefined) {
-      return hasPassed(this.session.route.keylessUntil) ? newIdempotencyKey() : undefined;
+      return hasPassed(this.session.route.keylessUntil) ? 'random' : 'none';
     }
     if (typeof ownKey !== 'string' || !VALID_OWN_KEY.test(ownKey)) {
       throw new TypeError('idempotencyKey must be a string of 1 to 255 printable ASCII characters');
     }
-    return ownKey;
+    return 'own';
   }
 
-  /** The idempotency key of the next attempt. */
-  private currentKey(): string | undefined {
-    return this.retries?.policy.hasKey === false ? undefined : this.key;
+  /** Whether the next attempt has a key, which may still have to be drawn. */
+  private hasKey(): boolean {
+    return this.retries?.policy.hasKey ?? this.keyOrigin !== 'none';
+  }
+
+  private needsKey(): boolean {
+    return this.hasKey() && !this.key;
   }
 
   private attempt(): Promise<Outcome> {
     const { dispatcher, route } = this.session;
     const lane: Lane = { kind: this.kind(), isGroupable: this.op !== undefined, plan: this.plan() };
     this.connection ??= dispatcher.tryAcquire(lane);
+    this.waiter = undefined;
     if (this.connection) return this.sendAlone(lane.plan);
-    const waiter = new Waiter(this.groupedOp(), this.deadline, route, this.retries, this.transport.signal);
-    dispatcher.enqueue(lane, waiter);
-    return waiter.outcome;
+    const { signal } = this.transport;
+    this.waiter = new Waiter(this.groupedOp(), this.needsKey(), this.deadline, route, this.retries, signal);
+    dispatcher.enqueue(lane, this.waiter);
+    return this.waiter.outcome;
   }
 
   private kind(): Kind {
@@ -154,7 +166,7 @@ export class Call {
       maxWaitMs: this.maxWaitMs(),
       consistency: this.work.consistency,
       silenceLimitMs: policy?.silenceLimitMs ?? this.transport.silenceLimitMs,
-      isRepeatable: this.work.isWrite ? this.currentKey() !== undefined : !this.work.isHint,
+      isRepeatable: this.work.isWrite ? this.hasKey() : !this.work.isHint,
       isTrusting: policy?.isTrusting ?? false,
       isRenewal: this.transport.renewal !== undefined,
     };
@@ -167,17 +179,21 @@ export class Call {
   }
 
   private groupedOp(): Op | undefined {
+    if (!this.op) return undefined;
     // Spreading the operation would be several times slower.
-    return this.op && Object.assign({ ns: this.work.namespace, idempotency_key: this.currentKey() }, this.op);
+    const op: Op = Object.assign({ ns: this.work.namespace }, this.op);
+    if (this.key) op[this.key.name] = this.key.text;
+    return op;
   }
 
   /** The key is a query parameter: a server that knows no keys refuses that, but would ignore the header. */
   private withKey(request: Request): Message {
-    const key = this.currentKey();
-    if (key === undefined) return request;
+    if (this.needsKey()) this.key = randomKey();
+    const { key } = this;
+    if (!key) return request;
     const { method, target, headers, body } = request;
     const separator = target.includes('?') ? '&' : '?';
-    return { method, target: `${target}${separator}idempotency_key=${encodeURIComponent(key)}`, headers, body };
+    return { method, target: `${target}${separator}${key.name}=${encodeURIComponent(key.text)}`, headers, body };
   }
 
   private async sendAlone(plan: Plan): Promise<Outcome> {
@@ -206,7 +222,7 @@ export class Call {
     // This is how the client leaves a node that has lost its quorum, and still answers groups.
     route.moveTo(address);
     // Only now is it certain that the key was the reason for the refusal.
-    if (this.key !== this.currentKey()) route.keylessUntil = performance.now() + KEYLESS_PERIOD_MS;
+    if (this.keyOrigin === 'random' && !this.hasKey()) route.suspendKeys();
   }
 
   /** Returns when the next attempt is due, or throws the error of the call. */
@@ -222,9 +238,12 @@ export class Call {
     if (this.failures === this.work.mostAttempts) throw error;
 
     this.retries ??= this.newRetries(failure.attempt.address);
-    const { action, pauseMs, keepsConnection } = this.retries.decide(failure, this.deadline.leftMs());
+    const decision = this.retries.decide(failure, this.deadline.leftMs(), this.key?.name === 'first_attempt');
+    const { action, pauseMs, keepsConnection } = decision;
     if (action === 'fail') throw error;
     if (action === 'unknown') throw unknown(error);
+    if (decision.replacesKey) this.key = randomKey();
+    if (!this.hasKey()) this.key = undefined;
     if (pauseMs === 0) return;
     // A call that waits for a snapshot lets those pass that will free one.
     if (!keepsConnection || this.request?.opensSnapshot) this.release();
@@ -235,11 +254,10 @@ export class Call {
 
   private newRetries(address: number): Retries {
     const { renewal, silenceLimitMs } = this.transport;
-    const keyOrigin = this.work.ownKey === undefined ? 'random' : 'own';
     return new Retries(this.session.route, this.session.budget, {
       address,
       isWrite: this.work.isWrite ?? false,
-      key: this.key === undefined ? 'none' : keyOrigin,
+      key: this.keyOrigin,
       isRenewal: renewal !== undefined,
       silenceLimitMs,
     });
@@ -257,6 +275,10 @@ export class Call {
     this.connection = undefined;
     connection?.release();
   }
+}
+
+function randomKey(): Key {
+  return { name: 'idempotency_key', text: newIdempotencyKey() };
 }
 
 function unknown(error: FirnError): OutcomeUnknown {

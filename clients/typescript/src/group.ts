@@ -2,8 +2,10 @@
  * One request to `/v1/group`, which carries one attempt of each of several calls.
  *
  * The reply has a line for each operation, in the order in which they finish. A call ends as soon as its line is
- * there. Each write has its own idempotency key, so a group has no identity and is never repeated: a call that fails
- * retries by itself, in another group or alone.
+ * there. A group is never repeated: a call that fails retries by itself, in another group or alone.
+ *
+ * A write that has no key yet is identified by the group's random ID and its index, which its retries name as their
+ * `first_attempt`. For a while after a server has refused an ID, each write gets an idempotency key instead.
  *
  * For example, a reply breaks off after the lines of 200 of 256 puts. Those 200 are done. The other 56 are in doubt,
  * as if each had lost its own reply.
@@ -12,14 +14,18 @@
 import { withConsistency } from './consistency.js';
 import { FirnError } from './errors.js';
 import { Flight, type Plan } from './flight.js';
-import { isRetried } from './policy.js';
+import { isRetried, UNKNOWN_PARAMETER } from './policy.js';
+import { uniqueId } from './random.js';
+import type { Key, Route } from './retry.js';
 import type { Session } from './session.js';
-import { startTimer, type TimerId } from './time.js';
+import { hasPassed, startTimer, type TimerId } from './time.js';
 import type { Line, Waiter } from './waiter.js';
 
 const HEADERS = { 'content-type': 'application/json', accept: 'application/x-ndjson' };
 /** In a group, the server neither waits for a reserved key nor returns a large value. Alone, it does. */
 const ONLY_ALONE = ['key_locked', 'value_too_large'];
+/** How a sharded store and an old server refuse a group that has an ID. */
+const ID_REFUSALS = ['unsupported', UNKNOWN_PARAMETER];
 
 /** Sends the group, and settles each of its waiters. `onRefusal` is called if groups do not work at the address. */
 export async function sendGroup(session: Session, plan: Plan, waiters: Waiter[], onRefusal: () => void): Promise<void> {
@@ -33,19 +39,36 @@ export async function sendGroup(session: Session, plan: Plan, waiters: Waiter[],
   }
 }
 
+/** Identifies the writes that need a key. Returns the ID of their group, if it has one. */
+function identifyWrites(waiters: Waiter[], route: Route): string | undefined {
+  if (!waiters.some((waiter) => waiter.needsKey)) return undefined;
+  const hasId = hasPassed(route.idlessUntil);
+  const keyPrefix: Key = { name: hasId ? 'first_attempt' : 'idempotency_key', text: uniqueId() };
+  for (const [index, waiter] of waiters.entries()) {
+    if (!waiter.needsKey || !waiter.op) continue;
+    waiter.keyPrefix = keyPrefix;
+    waiter.index = index;
+    if (!hasId) waiter.op.idempotency_key = `${keyPrefix.text}-${index}`;
+  }
+  return hasId ? keyPrefix.text : undefined;
+}
+
 class Group {
+  private readonly id: string | undefined;
   private readonly flight: Flight;
   private unsettled: number;
   private timer: TimerId | undefined;
 
   constructor(
-    session: Session,
+    private readonly session: Session,
     plan: Plan,
     private readonly waiters: Waiter[],
     private readonly onRefusal: () => void,
   ) {
+    this.id = identifyWrites(waiters, session.route);
+    const target = withConsistency(this.id ? `/v1/group?group_id=${this.id}` : '/v1/group', plan.consistency);
     const body = JSON.stringify({ ops: waiters.map((waiter) => waiter.op) });
-    const message = { method: 'POST', target: withConsistency('/v1/group', plan.consistency), headers: HEADERS, body };
+    const message = { method: 'POST', target, headers: HEADERS, body };
     const now = performance.now();
     const timesLeftMs = waiters.map((waiter) => waiter.deadline.leftMs(now));
     this.flight = new Flight(session, message, plan, Math.max(...timesLeftMs));
@@ -61,8 +84,15 @@ class Group {
       await exchange.open();
       await this.readLines();
     } catch (error) {
-      if (!(error instanceof FirnError && isRetried(error.code))) throw error;
-      for (const waiter of this.waiters) this.fail(waiter, error);
+      if (!(error instanceof FirnError)) throw error;
+      if (isRetried(error.code)) {
+        for (const waiter of this.waiters) this.fail(waiter, error);
+      } else if (this.id && ID_REFUSALS.includes(error.code)) {
+        this.session.route.suspendGroupIds();
+        for (const waiter of this.waiters) waiter.settle({ kind: 'idRefused' });
+      } else {
+        throw error;
+      }
     } finally {
       clearTimeout(this.timer);
       this.flight.end();

@@ -17,6 +17,8 @@ const ONLY_ELSEWHERE = ['log_poisoned', 'version_too_old'];
 const RETRIED = [...FAIL_OVER, ...WAIT, ...ONLY_ELSEWHERE];
 const ONLY_SOME_KEYS = ['no_leader', 'key_locked'];
 const KEY_REFUSED = 'unsupported';
+/** How an old server refuses `first_attempt`. */
+export const UNKNOWN_PARAMETER = 'unknown_parameter';
 const STORED_RESULTS = ['condition_failed', 'wrong_type', 'invalid_argument'];
 
 const SHORTEST_BACKOFF_MS = 10;
@@ -47,6 +49,8 @@ export interface FailedAttempt {
   isOfOneOp: boolean;
   /** A proxy has answered with 429 or 503 in place of the store. */
   isGatewayRefusal: boolean;
+  /** The call is identified by `first_attempt`, which an old server does not know. */
+  hasFirstAttempt: boolean;
   retryAfterMs: number;
   durationMs: number;
   nowMs: number;
@@ -69,6 +73,8 @@ export interface Decision {
   takesToken: boolean;
   /** A call that goes alone keeps its connection through the pause, so that a busy store gets fewer requests. */
   keepsConnection: boolean;
+  /** The call replaces its `first_attempt` with a new random key. */
+  replacesKey: boolean;
 }
 
 export function isRetried(code: string): boolean {
@@ -120,12 +126,14 @@ export class Policy {
       movesClient: false,
       takesToken: false,
       keepsConnection: true,
+      replacesKey: false,
     };
     if (code === KEY_REFUSED && this.hasKey && this.start.key === 'random' && !this.isInDoubt) {
       this.hasKey = false;
       return decision;
     }
-    if (!isRetried(code)) return this.giveUp(code, decision);
+    if (isFirstAttemptRefused(failed) && !this.isInDoubt) return { ...decision, replacesKey: true };
+    if (!isRetried(code) && !isFirstAttemptRefused(failed)) return this.giveUp(code, decision);
 
     this.isInDoubt ||= this.start.isWrite && leavesDoubt(code);
     this.failingSinceMs ??= failed.nowMs;
@@ -135,7 +143,7 @@ export class Policy {
       decision.movesClient = !(failed.isOfOneOp && concernsOnlySomeKeys(code));
       mustPause = this.moveOn(failed);
     }
-    if (ONLY_ELSEWHERE.includes(code) && this.onlyElsewhere >= this.start.addresses) return this.giveUp(code, decision);
+    if (needsOtherAddress(failed) && this.onlyElsewhere >= this.start.addresses) return this.giveUp(code, decision);
     if (mustPause && this.isMisconfigured(failed, failingMs)) return this.giveUp(code, decision);
 
     const takesToken = addsLoad(failed) && !this.start.isRenewal;
@@ -160,7 +168,7 @@ export class Policy {
     this.moves++;
     if (failed.code === 'unreachable') this.unreachable++;
     if (failed.hasBadCertificate) this.badCertificates++;
-    if (ONLY_ELSEWHERE.includes(failed.code)) this.onlyElsewhere++;
+    if (needsOtherAddress(failed)) this.onlyElsewhere++;
     const endsRound = this.moves % this.start.addresses === 0;
     // A load balancer may choose a frozen node twice, and more patience would use up the lock's TTL.
     if (this.start.isRenewal) return endsRound;
@@ -184,6 +192,14 @@ export class Policy {
     const isCertain = !this.isInDoubt || STORED_RESULTS.includes(code);
     return { ...decision, action: isCertain ? 'fail' : 'unknown' };
   }
+}
+
+function isFirstAttemptRefused({ code, hasFirstAttempt }: FailedAttempt): boolean {
+  return hasFirstAttempt && code === UNKNOWN_PARAMETER;
+}
+
+function needsOtherAddress(failed: FailedAttempt): boolean {
+  return ONLY_ELSEWHERE.includes(failed.code) || isFirstAttemptRefused(failed);
 }
 
 function wasAbandoned({ code, hasTimedOut }: FailedAttempt): boolean {

@@ -9,6 +9,14 @@ import { Stopwatch } from './time.js';
 const MOST_TOKENS = 60;
 const MS_PER_TOKEN = 100;
 const TOKENS_PER_SUCCESS = 0.1;
+/** How long the client does without keys or the IDs of groups after a refusal. The store may be upgraded meanwhile. */
+const FALLBACK_PERIOD_MS = 10_000;
+
+/** What identifies a write. It has the same name in a query and in an operation of a group. */
+export interface Key {
+  name: 'idempotency_key' | 'first_attempt';
+  text: string;
+}
 
 /** A token bucket that limits the retries that add load to a busy store. Below zero, tokens are reserved. */
 export class Budget {
@@ -37,6 +45,7 @@ export class Route {
   current = 0;
   hasHadReply = false;
   keylessUntil = 0;
+  idlessUntil = 0;
   /** When a call last got a result, or an error that is final. */
   answeredAt = 0;
 
@@ -47,6 +56,14 @@ export class Route {
     const from = this.addresses[this.current];
     this.current = address;
     logFailover({ from, to: this.addresses[address] });
+  }
+
+  suspendKeys(): void {
+    this.keylessUntil = performance.now() + FALLBACK_PERIOD_MS;
+  }
+
+  suspendGroupIds(): void {
+    this.idlessUntil = performance.now() + FALLBACK_PERIOD_MS;
   }
 }
 
@@ -86,7 +103,7 @@ export class Retries {
     return this.policy.isInDoubt ? REPEAT_LIMIT_MS - this.keyAge.elapsedMs() : Infinity;
   }
 
-  decide({ error, attempt, isOfOneOp }: Failure, timeLeftMs: number): Decision {
+  decide({ error, attempt, isOfOneOp }: Failure, timeLeftMs: number, hasFirstAttempt = false): Decision {
     const { policy, route, budget } = this;
     if (!policy.isInDoubt) this.keyAge = attempt.sent;
     const tokenWaitMs = attempt.tokenWaitMs ?? budget?.waitMs() ?? 0;
@@ -96,6 +113,7 @@ export class Retries {
       hasBadCertificate: hasBadCertificate(error),
       isOfOneOp,
       isGatewayRefusal: error.gatewayDelayMs !== undefined,
+      hasFirstAttempt,
       retryAfterMs: retryAfterMs(error, timeLeftMs),
       durationMs: attempt.sent.elapsedMs(),
       nowMs: performance.now(),

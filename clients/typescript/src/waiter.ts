@@ -4,7 +4,7 @@ import { onAbort } from './abort.js';
 import type { Deadline } from './deadline.js';
 import type { FirnError, Problem } from './errors.js';
 import type { Op } from './op.js';
-import type { Attempt, Retries, Route } from './retry.js';
+import type { Attempt, Key, Retries, Route } from './retry.js';
 import { startTimer, type TimerId } from './time.js';
 import type { EntryBody } from './values.js';
 
@@ -34,6 +34,8 @@ export type Outcome =
   | { kind: 'problem'; problem: Problem; attempt: Attempt }
   /** A group has not run the operation, and the call must go alone. That is no failure. */
   | { kind: 'alone' }
+  /** The server has refused the ID of the group, and has run nothing. That is no failure either. */
+  | { kind: 'idRefused' }
   /** The call was cancelled in the queue, or its time has run out there. */
   | { kind: 'unsent' };
 
@@ -42,6 +44,9 @@ export class Waiter {
   isSettled = false;
   /** Is set when the attempt leaves in a group, which then decides what a cancellation means. */
   group: { cancel(waiter: Waiter): void } | undefined;
+  /** These two are set when an attempt that needs a key leaves in a group. */
+  keyPrefix: Key | undefined;
+  index = 0;
   private resolve!: (outcome: Outcome) => void;
   private readonly queuedAt = performance.now();
   private readonly reservedMs: number;
@@ -51,6 +56,8 @@ export class Waiter {
   constructor(
     /** Is missing if the attempt cannot be grouped. */
     readonly op: Op | undefined,
+    /** Whether its group must identify the write. */
+    readonly needsKey: boolean,
     readonly deadline: Deadline,
     private readonly route: Route,
     private readonly retries: Retries | undefined,
@@ -60,6 +67,11 @@ export class Waiter {
     this.reservedMs = timeLeftMs === Infinity ? 0 : timeLeftMs * RESERVED_SHARE;
     this.outcome = new Promise((resolve) => (this.resolve = resolve));
     this.ignoreAbort = signal && onAbort(signal, () => this.cancel());
+  }
+
+  /** Returns nothing if no group has identified the attempt. */
+  keyForRetries(): Key | undefined {
+    return this.keyPrefix && { name: this.keyPrefix.name, text: `${this.keyPrefix.text}-${this.index}` };
   }
 
   settle(outcome: Outcome): void {

@@ -15,6 +15,8 @@ const UNGROUPED_PERIOD_MS = 10_000;
 const problem = (code, members) => ({ error: { code, detail: 'scripted', ...members } });
 const keysOf = (request) => request.ops.map((op) => op.key).join('');
 const sizesOf = (requests) => requests.map((request) => (request.isGroup ? request.ops.length : 'alone'));
+/** The operation with which a write of this group is repeated. */
+const retryOf = (group, index) => ({ ...group.ops[index], first_attempt: `${group.groupId}-${index}` });
 const putAll = (db, keys) => [...keys].map((key) => track(db.put(key, '1')));
 
 /** A store whose client has four requests out. */
@@ -32,7 +34,9 @@ test('four calls go alone, and the others in groups of one kind', async (context
   assert.deepEqual(sizesOf(requests), ['alone', 'alone', 'alone', 'alone', 256, 3, 44]);
   assert.deepEqual(requests[5].ops[0], { op: 'get', key_b64: '/w==', ns: 'a/b' });
   const writes = [...requests[4].ops, ...requests[6].ops];
-  assert.equal(new Set(writes.map((op) => op.idempotency_key)).size, 300);
+  assert.ok(writes.every((op) => op.idempotency_key === undefined));
+  assert.deepEqual(requests.slice(4).map(({ groupId }) => groupId?.length), [32, undefined, 32]);
+  assert.notEqual(requests[4].groupId, requests[6].groupId);
 });
 
 test('a group has one level of consistency', async (context) => {
@@ -178,7 +182,7 @@ test('a free connection goes to the waiting queues in turn', async (context) => 
   assert.deepEqual(sizesOf(served), ['alone', 256]);
 });
 
-test('the calls without a line are retried with their keys, and the others are not', async (context) => {
+test('the calls without a line are retried with first_attempt, and the others are not', async (context) => {
   const store = busyStore(context);
   const calls = putAll(store.db, 'abc');
   const first = await store.takeOne();
@@ -187,7 +191,7 @@ test('the calls without a line are retried with their keys, and the others are n
   first.end();
   await store.pass(FIRST_PAUSE_MS);
   const second = await store.takeOne();
-  assert.deepEqual(second.ops, [first.ops[0], first.ops[2]]);
+  assert.deepEqual(second.ops, [retryOf(first, 0), retryOf(first, 2)]);
   second.line({ index: 0, version: 4 });
   second.line({ index: 1, ...problem('permission_denied') });
   await settle();
@@ -265,7 +269,7 @@ test('a call for a reserved key goes alone from then on', async (context) => {
   const group = await store.takeOne();
   group.answerAll(problem('key_locked'));
   const alone = await store.takeOne();
-  assert.equal(alone.url.searchParams.get('idempotency_key'), group.ops[0].idempotency_key);
+  assert.equal(alone.url.searchParams.get('first_attempt'), `${group.groupId}-0`);
   alone.refuse('key_locked');
   await store.pass(FIRST_PAUSE_MS);
   putAll(store.db, 'b');
@@ -338,12 +342,82 @@ for (const [name, [body, status]] of Object.entries(GATEWAY_REFUSALS)) {
     assert.deepEqual(await store.take(), []);
     await store.pass(1100);
     const second = await store.takeOne();
-    assert.deepEqual(second.ops, first.ops);
+    assert.deepEqual(second.ops, [retryOf(first, 0), retryOf(first, 1)]);
     second.answerAll();
     await settle();
     assert.deepEqual(calls.map(({ value }) => value), [1, 1]);
   });
 }
+
+for (const code of ['unsupported', 'unknown_parameter']) {
+  test(`after an ID is refused with ${code}, writes get their own keys for ten seconds`, async (context) => {
+    const store = busyStore(context);
+    const calls = putAll(store.db, 'ab');
+    const refused = await store.takeOne();
+    refused.refuse(code);
+    const group = await store.takeOne();
+    const keys = new Set(group.ops.map((op) => op.idempotency_key));
+    assert.deepEqual([group.isGroup, group.groupId, keys.size], [true, null, 2]);
+    assert.ok([...keys].every((key) => !key.includes(refused.groupId)));
+    group.end();
+    await store.pass(FIRST_PAUSE_MS);
+    const retry = await store.takeOne();
+    assert.deepEqual(retry.ops, group.ops);
+    retry.answerAll();
+    await store.pass(UNGROUPED_PERIOD_MS);
+    assert.deepEqual(calls.map(({ value }) => value), [1, 1]);
+    putAll(store.db, 'c');
+    assert.ok((await store.takeOne()).groupId);
+  });
+}
+
+/** Refuses the retry of a write as version 0.1.5 does: first its group, and then its own request. */
+async function refuseFirstAttempt(store, first) {
+  await store.pass(FIRST_PAUSE_MS);
+  const group = await store.takeOne();
+  assert.deepEqual(group.ops, [retryOf(first, 0)]);
+  group.refuse('invalid_argument');
+  const alone = await store.takeOne();
+  assert.equal(alone.url.search, `?first_attempt=${first.groupId}-0`);
+  alone.refuse('unknown_parameter');
+}
+
+test('a certain write takes a new key at an old node', async (context) => {
+  const store = busyStore(context);
+  const [call] = putAll(store.db, 'a');
+  const first = await store.takeOne();
+  first.answerAll(problem('no_leader'));
+  await refuseFirstAttempt(store, first);
+  const last = await store.takeOne();
+  assert.deepEqual([...last.url.searchParams.keys()], ['idempotency_key']);
+  last.apply();
+  await settle();
+  assert.equal(call.value, 1);
+});
+
+test('a write in doubt leaves an old node for another', async (context) => {
+  const store = busyStore(context, {}, TWO_ADDRESSES);
+  const [call] = putAll(store.db, 'a');
+  const first = await store.takeOne();
+  first.end();
+  await refuseFirstAttempt(store, first);
+  await store.pass(FIRST_PAUSE_MS);
+  const last = await store.takeOne();
+  assert.deepEqual([last.url.hostname, last.url.search], ['first', `?first_attempt=${first.groupId}-0`]);
+  last.apply();
+  await settle();
+  assert.equal(call.value, 1);
+});
+
+test('a write in doubt ends unknown if only old nodes answer', async (context) => {
+  const store = busyStore(context);
+  const [call] = putAll(store.db, 'a');
+  const first = await store.takeOne();
+  first.end();
+  await refuseFirstAttempt(store, first);
+  await settle();
+  assert.ok(call.error instanceof OutcomeUnknown);
+});
 
 test('a write stays in doubt when its next group is refused', async (context) => {
   const store = busyStore(context);
@@ -365,6 +439,7 @@ test('an operation whose random key is refused goes without, and is not repeated
   first.answerAll(problem('unsupported'));
   const second = await store.takeOne();
   assert.deepEqual(second.ops, [{ op: 'delete', key: 'a' }]);
+  assert.equal(second.groupId, null);
   second.end();
   await settle();
   assert.deepEqual([random.error.code, own.error.code], ['outcome_unknown', 'unsupported']);

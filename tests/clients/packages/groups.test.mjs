@@ -22,7 +22,7 @@ function countingClient(address, settings = {}) {
   let groups = 0;
   async function countingFetch(url, init) {
     const response = await fetch(url, init);
-    if (url.endsWith('/v1/group') && response.ok) groups++;
+    if (new URL(url).pathname === '/v1/group' && response.ok) groups++;
     return response;
   }
   return { db: new Client(address, { ...settings, fetch: countingFetch }), countGroups: () => groups };
@@ -168,7 +168,8 @@ for (const [number, faults] of FAULTS.entries()) {
     const put = (index) => db.put(`${index}`, '1', index % 2 === 0 ? {} : { ifAbsent: true });
     const versions = await Promise.all(times(40, put));
     const requests = await script();
-    assert.deepEqual(requests.slice(0, 2), Array(2).fill('POST /v1/group HTTP/1.1'));
+    assert.match(requests[0], /^POST \/v1\/group\?group_id=[0-9a-f]{32} /);
+    assert.equal(requests[1], 'POST /v1/group HTTP/1.1');
     await db.put('end', '');
     const written = [];
     for await (const event of watch) {

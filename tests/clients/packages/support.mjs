@@ -56,6 +56,7 @@ class Request {
     this.body = body;
     this.signal = signal;
     this.isGroup = this.url.pathname === '/v1/group';
+    this.groupId = this.url.searchParams.get('group_id');
     this.ops = typeof body === 'string' ? JSON.parse(body).ops : undefined;
     this.response = new Promise((resolve) => (this.#respond = resolve));
   }
