@@ -8,6 +8,7 @@ import threading
 from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl, urlsplit
 
 WAIT_SECONDS = 60
 
@@ -22,7 +23,9 @@ class Received:
     def __init__(self, handler, body):
         self.path = handler.path
         self.headers = handler.headers
-        self.is_group = self.path == "/v1/group"
+        url = urlsplit(self.path)
+        self.is_group = url.path == "/v1/group"
+        self.group_id = dict(parse_qsl(url.query)).get("group_id")
         self.ops = json.loads(body).get("ops", []) if handler.command == "POST" else []
         self.keys = [op.get("key") or base64.b64decode(op.get("key_b64", "")).decode() for op in self.ops]
         self.client_has_closed = threading.Event()

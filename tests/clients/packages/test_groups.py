@@ -55,7 +55,12 @@ def always_group():
 
 
 def count_groups(request_lines):
-    return sum(line.startswith("POST /v1/group ") for line in request_lines)
+    return sum(line.startswith("POST /v1/group") for line in request_lines)
+
+
+def retry_of(group, index):
+    """The operation with which a write of this group is repeated."""
+    return group.ops[index] | {"first_attempt": f"{group.group_id}-{index}"}
 
 
 def later(seconds):
@@ -150,7 +155,8 @@ class Gathering(MockCase):
         self.assertCountEqual([request.keys for request in requests if not request.is_group], [*map(list, "abcd")])
         gets, writes = sorted((request.ops for request in requests if request.is_group), key=len)
         self.assertEqual([op["key"] for op in writes], list("efh"))
-        self.assertEqual(len({op["idempotency_key"] for op in writes}), 3)
+        self.assertFalse(any("idempotency_key" in op for op in writes))
+        self.assertEqual([request.ops for request in requests if request.group_id], [writes])
         self.assertEqual([(op["op"], op.get("ns")) for op in gets], [("get", None), ("get", "a/b")])
 
     async def test_a_group_is_bounded(self):
@@ -227,7 +233,7 @@ class Independence(MockCase):
                 request = await self.store.next()
                 repeated += request.ops
                 request.succeed()
-            self.assertCountEqual(repeated, [first.ops[0], first.ops[2]])
+            self.assertCountEqual(repeated, [retry_of(first, 0), retry_of(first, 2)])
             self.assertNotIn(9, await asyncio.gather(*calls))
 
     async def test_a_cancelled_call_is_not_sent_and_disturbs_no_other(self):
@@ -291,11 +297,11 @@ class Independence(MockCase):
             blocker.succeed()
             self.assertGreater(int((await self.store.next()).headers["kv-timeout"]), 10_000)
 
-    async def test_a_reserved_key_goes_alone_with_the_same_idempotency_key(self):
+    async def test_a_reserved_key_goes_alone_and_names_its_first_attempt(self):
         (call,) = self.puts("a")
         group = await self.store.next()
         group.send_lines({"index": 0, "error": problem("key_locked")})
-        path = f"/v1/ns/default/batch?idempotency_key={group.ops[0]['idempotency_key']}"
+        path = f"/v1/ns/default/batch?first_attempt={group.group_id}-0"
         (first,) = await self.take(1)
         first.refuse("key_locked")
         (second,) = await self.take(1)
@@ -339,6 +345,68 @@ class Independence(MockCase):
             self.puts("d")
             self.assertTrue((await self.store.next()).is_group)
 
+    async def test_writes_get_their_own_keys_for_a_while_after_an_id_is_refused(self):
+        for code in ["unsupported", "unknown_parameter"]:
+            db = await self.connect()
+            calls = self.puts("ab", db)
+            refused = await self.store.next()
+            refused.refuse(code)
+            keys = set()
+            while len(keys) < len(calls):
+                group = await self.store.next()
+                self.assertEqual(group.path, "/v1/group")
+                keys |= {op["idempotency_key"] for op in group.ops}
+                group.succeed()
+            await asyncio.gather(*calls)
+            self.assertFalse(any(refused.group_id in key for key in keys))
+            with later(11):
+                self.puts("c", db)
+                self.assertNotIn((await self.store.next()).group_id, [None, refused.group_id])
+
+    async def refuse_first_attempt(self, store, first):
+        """Refuses the retry of a write as version 0.1.5 does: first its group, and then its own request."""
+        group = await store.next()
+        self.assertEqual(group.ops, [retry_of(first, 0)])
+        group.refuse("invalid_argument")
+        alone = await store.next()
+        self.assertEqual(alone.path, f"/v1/ns/default/batch?first_attempt={first.group_id}-0")
+        alone.refuse("unknown_parameter")
+
+    async def test_a_certain_write_takes_a_new_key_at_an_old_node(self):
+        (call,) = self.puts("a")
+        first = await self.store.next()
+        first.send_lines({"index": 0, "error": problem("no_leader")})
+        await self.refuse_first_attempt(self.store, first)
+        last = await self.store.next()
+        self.assertRegex(last.path, r"/batch\?idempotency_key=[0-9a-f]{32}$")
+        last.succeed()
+        self.assertEqual(await call, 1)
+
+    async def test_a_write_that_has_never_failed_takes_a_new_key_at_an_old_node(self):
+        (call,) = self.puts("a")
+        (await self.store.next()).refuse("route_not_found")
+        (await self.store.next()).refuse("unknown_parameter")
+        (await self.store.next()).succeed()
+        self.assertEqual(await call, 1)
+
+    async def test_a_write_in_doubt_leaves_an_old_node_for_another(self):
+        old = self.enterContext(MockStore())
+        (call,) = self.puts("a", await self.connect([self.store.address, old.address]))
+        first = await self.store.next()
+        first.cut()
+        await self.refuse_first_attempt(old, first)
+        last = await self.store.next()
+        self.assertEqual(last.path, f"/v1/ns/default/batch?first_attempt={first.group_id}-0")
+        last.succeed()
+        self.assertEqual(await call, 1)
+
+    async def test_a_write_in_doubt_ends_unknown_if_only_old_nodes_answer(self):
+        (call,) = self.puts("a")
+        first = await self.store.next()
+        first.cut()
+        await self.refuse_first_attempt(self.store, first)
+        self.assertEqual(await code_of(call), "outcome_unknown")
+
     async def test_a_write_stays_in_doubt_through_the_fallback(self):
         (call,) = self.puts("a")
         (await self.store.next()).cut()
@@ -361,7 +429,7 @@ class Independence(MockCase):
             self.assertTrue(group.is_group)
             repeated += group.ops
             group.succeed()
-        self.assertCountEqual(repeated, first.ops)
+        self.assertCountEqual(repeated, [retry_of(first, 0), retry_of(first, 1)])
         await asyncio.gather(*calls)
 
     async def test_a_call_ends_if_a_gateway_asks_for_more_time_than_it_has(self):

@@ -133,7 +133,7 @@ class Spans(unittest.TestCase):
                 return await asyncio.gather(*(call(db, number) for number in range(50)))
 
         callers = asyncio.run(run())
-        self.assertIn("POST /v1/group HTTP/1.1", script())
+        self.assertTrue(any(line.startswith("POST /v1/group") for line in script()))
         parents = [span.parent for span in exporter.get_finished_spans() if span.name == "put default"]
         self.assertCountEqual(parents, callers)
 

@@ -14,8 +14,8 @@ from ._errors import FirnError, OutcomeUnknown
 from ._group import Member, NotRun, Outcome
 from ._http import Request
 from ._ops import Op
-from ._policy import Policy, Start, is_final
-from ._retry import Attempt, Failure, Retries, random_key
+from ._policy import UNKNOWN_PARAMETER, Policy, Start, is_final
+from ._retry import Attempt, Failure, Key, Retries, random_key
 from ._session import Session
 from ._time import Stopwatch
 from ._wire import Plan
@@ -53,7 +53,7 @@ class Call:
         self._is_repeatable = True
         self._key_kind: Literal["random", "own", "none"] = "none"
         # A random key is drawn when the first attempt is sent.
-        self._key: str | None = None
+        self._key: Key | None = None
         # The queue whose connection this call has.
         self._connection_of: Queue | None = None
         self._retries: Retries | None = None
@@ -63,7 +63,7 @@ class Call:
         self._is_write = True
         if own_key is not None:
             self._key_kind = "own"
-            self._key = own_key
+            self._key = Key("idempotency_key", own_key)
         elif time.monotonic() >= self._session.route.keyless_until:
             self._key_kind = "random"
         else:
@@ -78,13 +78,14 @@ class Call:
                 if not isinstance(self._subject, Request) and (queue := self._queue_to_join()):
                     member = self._member(self._subject)
                     outcome = await self._send_in_group(member, self._subject, queue)
-                    self._key = member.key
+                    if member.needs_key and not isinstance(outcome, dict) and outcome is not NotRun.ID_REFUSED:
+                        self._key = member.key_for_retries()
                 else:
                     outcome = await self._send_alone()
                 if isinstance(outcome, Failure):
                     await self._prepare_retry(outcome)
                 elif isinstance(outcome, NotRun):
-                    self._prepare_to_go_alone(outcome)
+                    self._prepare_to_send_again(outcome)
                 else:
                     if self._retries:
                         self._learn_from_success(self._retries.policy)
@@ -110,8 +111,14 @@ class Call:
     def _needs_key(self) -> bool:
         return self._is_write and self._is_repeatable and self._key is None
 
+    def _has_first_attempt(self) -> bool:
+        return self._key is not None and self._key.name == "first_attempt"
+
     def _member(self, op: Op) -> Member:
-        return Member(op.in_group(), self._key, self._needs_key(), self._deadline, self._session.workers.wakeup())
+        json = op.in_group()
+        if self._key:
+            json[self._key.name] = self._key.text
+        return Member(json, self._needs_key(), self._deadline, self._session.workers.wakeup())
 
     def _send_in_group(self, member: Member, op: Op, queue: Queue) -> Awaitable[Outcome]:
         group = self._session.groups.join(queue, self._plan(), op.group_target, member, op.size)
@@ -154,12 +161,12 @@ class Call:
         if half_of_timeout < _SERVER_MAX_WAIT:
             request.headers.setdefault("KV-Max-Wait", str(int(half_of_timeout * 1000)))
         if self._needs_key():
-            self._key = random_key()
+            self._key = Key("idempotency_key", random_key())
         if self._key is None:
             return request
         separator = "&" if "?" in request.target else "?"
-        key = quote(self._key, safe="") if self._key_kind == "own" else self._key
-        target = f"{request.target}{separator}idempotency_key={key}"
+        text = quote(self._key.text, safe="") if self._key_kind == "own" else self._key.text
+        target = f"{request.target}{separator}{self._key.name}={text}"
         return Request(request.method, target, request.body, request.headers, request.is_raw, request.is_follow_up)
 
     def _plan(self) -> Plan:
@@ -185,6 +192,8 @@ class Call:
         """A missing key or a failed condition is as common as a result, and must not pay for a retry state."""
         if self._retries or not is_final(error.code):
             return False
+        if error.code == UNKNOWN_PARAMETER and self._has_first_attempt():
+            return False
         self._session.route.answered_at = time.monotonic()
         return True
 
@@ -196,12 +205,14 @@ class Call:
         self._last_error = error
         if self._retries is None:
             self._retries = self._begin_retries(failure.attempt.address)
-        decision = self._retries.on_failure(failure)
+        decision = self._retries.on_failure(failure, self._has_first_attempt())
         if decision.action == "unknown":
             raise _unknown_outcome(error) from error
         is_last = self._retries.failures >= self._limits.most_attempts and not self._is_in_doubt()
         if decision.action == "fail" or is_last:
             raise error
+        if decision.replaces_key:
+            self._key = Key("idempotency_key", random_key())
         if self._is_write and not self._retries.policy.has_key:
             self._key = None
             self._is_repeatable = False
@@ -226,11 +237,11 @@ class Call:
         if self._key_kind == "random" and not policy.has_key:
             route.suspend_keys()
 
-    def _prepare_to_go_alone(self, outcome: NotRun) -> None:
+    def _prepare_to_send_again(self, outcome: NotRun) -> None:
         """Raises the call's error if it has no time for that."""
         if outcome is NotRun.OUT_OF_TIME:
             self._give_up_waiting()
-        if not isinstance(self._subject, Request):
+        if outcome is NotRun.GO_ALONE and not isinstance(self._subject, Request):
             self._subject = self._subject.alone()
         self._deadline.queue_again()
 

@@ -4,9 +4,12 @@ A request costs the client and the server far more than the get or put in it. So
 one, as writes share a sync in a group commit. No timer holds a call back: a group takes calls until it has a connection
 and its worker runs.
 
-The calls stay independent. The reply has one line for each, in the order in which they finish, and each write has its
-own idempotency key. So a group is never repeated: each call retries by itself, in another group or alone. For example,
-if the reply to three puts breaks off after one line, one put is done, and two are in doubt.
+The calls stay independent. The reply has one line for each, in the order in which they finish. A group is never
+repeated: each call retries by itself, in another group or alone. For example, if the reply to three puts breaks off
+after one line, one put is done, and two are in doubt.
+
+A write that has no key yet is identified by the group's random ID and its index, which its retries name as their
+`first_attempt`. For a while after a server has refused an ID, each write gets an idempotency key instead.
 
 Invariants:
 
@@ -23,8 +26,8 @@ from ._deadline import Deadline
 from ._dispatcher import Dispatcher, Queue
 from ._errors import FirnError, copy_of, error_of
 from ._http import Connection, no_response, post
-from ._policy import RETRIED
-from ._retry import Attempt, Failure, random_key
+from ._policy import RETRIED, UNKNOWN_PARAMETER
+from ._retry import Attempt, Failure, Key, random_key
 from ._wakeups import Wakeup
 from ._wire import Plan, Wire
 from ._workers import Workers
@@ -33,6 +36,8 @@ _MOST_OPS = 256
 _FULL_BYTES = 64 * 1024
 # The server has not run such an operation, because it would have held up its group.
 _NEEDS_OWN_REQUEST = {"key_locked", "value_too_large"}
+# How a sharded store and an old server refuse a group that has an ID.
+_ID_REFUSALS = {"unsupported", UNKNOWN_PARAMETER}
 
 
 class NotRun(enum.Enum):
@@ -40,6 +45,7 @@ class NotRun(enum.Enum):
 
     GO_ALONE = enum.auto()
     OUT_OF_TIME = enum.auto()
+    ID_REFUSED = enum.auto()
 
 
 # A line of the reply.
@@ -48,21 +54,27 @@ Outcome = Line | Failure | NotRun
 
 
 class Member:
-    """One attempt of a call. `op` is its JSON in the request, and `key` its idempotency key."""
+    """One attempt of a call. `op` is its JSON in the request. If it `needs_key`, its group identifies it."""
 
-    __slots__ = ("op", "key", "needs_key", "deadline", "wakeup", "is_sent", "has_left", "outcome")
+    __slots__ = ("op", "needs_key", "key_prefix", "index", "deadline", "wakeup", "is_sent", "has_left", "outcome")
 
-    def __init__(
-        self, op: dict[str, object], key: str | None, needs_key: bool, deadline: Deadline, wakeup: Wakeup
-    ) -> None:
+    def __init__(self, op: dict[str, object], needs_key: bool, deadline: Deadline, wakeup: Wakeup) -> None:
         self.op = op
-        self.key = key
         self.needs_key = needs_key
+        # These two are set when a member that needs a key is sent.
+        self.key_prefix: Key | None = None
+        self.index = 0
         self.deadline = deadline
         self.wakeup = wakeup
         self.is_sent = False
         self.has_left = False
         self.outcome: Outcome | None = None
+
+    def key_for_retries(self) -> Key | None:
+        """Returns `None` if no group has identified the member."""
+        if self.key_prefix is None:
+            return None
+        return Key(self.key_prefix.name, f"{self.key_prefix.text}-{self.index}")
 
     def settle(self, outcome: Outcome) -> None:
         self.outcome = outcome
@@ -79,6 +91,7 @@ class Group:
         self._wire = wire
         self._plan = plan
         self._target = target
+        self._id: str | None = None
         self._bytes = 0
         self._members: list[Member] = []
         # The members that were sent and have no line yet, by their index in the request.
@@ -131,6 +144,9 @@ class Group:
         except FirnError as error:
             if error.code in RETRIED:
                 self._fail(error)
+            elif self._id and error.code in _ID_REFUSALS:
+                route.suspend_group_ids()
+                self._dismiss(NotRun.ID_REFUSED)
             else:
                 # No operation was run. A proxy may not know the route.
                 route.suspend_groups()
@@ -156,7 +172,9 @@ class Group:
             if not ops:
                 return
             exchange.silence.is_needless = self._is_deserted
-            request = post(self._target, {"ops": ops})
+            # Only the target of gets has a query, and they have no ID.
+            target = f"{self._target}?group_id={self._id}" if self._id else self._target
+            request = post(target, {"ops": ops})
             request.headers["Accept"] = "application/x-ndjson"
             response = await exchange.send(request)
             if response.status != HTTPStatus.OK:
@@ -170,8 +188,7 @@ class Group:
     def _board(self) -> list[dict[str, object]]:
         """Marks the members that still wait as sent, and returns their operations."""
         ops: list[dict[str, object]] = []
-        # Random bytes for each write would cost a system call.
-        key_prefix = random_key()
+        key_prefix = self._draw_key_prefix()
         with self._dispatcher.mutex:
             for member in self._members:
                 if member.has_left or member.wakeup.is_cancelled():
@@ -179,14 +196,24 @@ class Group:
                 if not member.deadline.allows_attempt():
                     member.settle(NotRun.OUT_OF_TIME)
                     continue
-                if member.needs_key:
-                    member.key = f"{key_prefix}-{len(ops)}"
-                if member.key is not None:
-                    member.op["idempotency_key"] = member.key
+                if key_prefix and member.needs_key:
+                    member.key_prefix = key_prefix
+                    member.index = len(ops)
+                    if not self._id:
+                        member.op["idempotency_key"] = f"{key_prefix.text}-{member.index}"
                 member.is_sent = True
                 self._unanswered[len(ops)] = member
                 ops.append(member.op)
         return ops
+
+    def _draw_key_prefix(self) -> Key | None:
+        """Draws once for all writes, since that costs a system call. The prefix is the group's ID, if it has one."""
+        if not any(member.needs_key for member in self._members):
+            return None
+        if time.monotonic() < self._wire.route.idless_until:
+            return Key("idempotency_key", random_key())
+        self._id = random_key()
+        return Key("first_attempt", self._id)
 
     def _deliver(self, connection: Connection, text: bytes) -> bytes:
         """Gives each complete line to its member, and returns the rest of the text."""
@@ -219,10 +246,10 @@ class Group:
                 member.settle(Failure(copy_of(error), self._attempt))
         self._unanswered.clear()
 
-    def _dismiss(self) -> None:
+    def _dismiss(self, outcome: NotRun = NotRun.GO_ALONE) -> None:
         for member in self._members:
             if member.outcome is None:
-                member.settle(NotRun.GO_ALONE)
+                member.settle(outcome)
         self._unanswered.clear()
 
     def _time_left(self) -> float:

@@ -19,6 +19,8 @@ _ONLY_ELSEWHERE = {"log_poisoned", "version_too_old"}
 RETRIED = _FAIL_OVER | _WAIT | _ONLY_ELSEWHERE
 ONLY_SOME_KEYS = {"no_leader", "key_locked"}
 _KEY_REFUSED = "unsupported"
+# How an old server refuses `first_attempt`.
+UNKNOWN_PARAMETER = "unknown_parameter"
 # The server stores these errors under the idempotency key, so no earlier attempt can have succeeded.
 _STORED_RESULTS = {"condition_failed", "wrong_type", "invalid_argument"}
 
@@ -55,6 +57,8 @@ class FailedAttempt:
     is_of_one_op: bool
     # A proxy has answered with 429 or 503 in place of the store.
     is_gateway_refusal: bool
+    # The call is identified by `first_attempt`, which an old server does not know.
+    has_first_attempt: bool
     retry_after: float
     duration: float
     now: float
@@ -67,6 +71,12 @@ class FailedAttempt:
     has_had_reply: bool
     # At least 0, and below 1.
     random: float
+
+    def is_first_attempt_refused(self) -> bool:
+        return self.has_first_attempt and self.code == UNKNOWN_PARAMETER
+
+    def needs_other_address(self) -> bool:
+        return self.code in _ONLY_ELSEWHERE or self.is_first_attempt_refused()
 
     def was_abandoned(self) -> bool:
         return self.code == "no_response" and self.has_timed_out
@@ -87,6 +97,8 @@ class Decision:
     takes_token: bool = False
     # A call that goes alone keeps its connection through the pause, so that a busy store gets fewer requests.
     keeps_connection: bool = True
+    # The call replaces its `first_attempt` with a new random key.
+    replaces_key: bool = False
 
 
 def is_final(code: str) -> bool:
@@ -123,7 +135,9 @@ class Policy:
         if code == _KEY_REFUSED and self.has_key and self._start.key == "random" and not self.is_in_doubt:
             self.has_key = False
             return Decision("retry")
-        if code not in RETRIED:
+        if failed.is_first_attempt_refused() and not self.is_in_doubt:
+            return Decision("retry", replaces_key=True)
+        if code not in RETRIED and not failed.is_first_attempt_refused():
             return self._give_up(code, moves_client=False)
 
         if self._start.is_write and code in _IN_DOUBT:
@@ -136,7 +150,7 @@ class Policy:
         if code not in _WAIT:
             moves_client = not (failed.is_of_one_op and code in ONLY_SOME_KEYS)
             must_pause = self._move_on(failed)
-        if code in _ONLY_ELSEWHERE and self._only_elsewhere >= self._start.addresses:
+        if failed.needs_other_address() and self._only_elsewhere >= self._start.addresses:
             return self._give_up(code, moves_client)
         if must_pause and self._is_misconfigured(failed, failing_for):
             return self._give_up(code, moves_client)
@@ -166,7 +180,7 @@ class Policy:
             self._unreachable += 1
         if failed.has_bad_certificate:
             self._bad_certificates += 1
-        if failed.code in _ONLY_ELSEWHERE:
+        if failed.needs_other_address():
             self._only_elsewhere += 1
         ends_round = self._moves % self._start.addresses == 0
         # A load balancer may choose a frozen node twice, and more patience would use up the lock's TTL.

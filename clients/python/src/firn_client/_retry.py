@@ -6,7 +6,7 @@ import random
 import ssl
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from ._deadline import Deadline
 from ._errors import FirnError
@@ -17,7 +17,7 @@ _KEY_BYTES = 16
 _MOST_TOKENS = 60.0
 _TOKENS_PER_SECOND = 10.0
 _TOKENS_PER_SUCCESS = 0.1
-# How long the client does without idempotency keys or groups after a refusal. The store may be upgraded meanwhile.
+# How long the client does without keys, groups or their IDs after a refusal. The store may be upgraded meanwhile.
 _FALLBACK_PERIOD = 10.0
 
 # Only the code of an error is logged, since its message may contain a key.
@@ -25,8 +25,15 @@ _log = logging.getLogger("firn_client")
 _log.addHandler(logging.NullHandler())
 
 
+class Key(NamedTuple):
+    """What identifies a write. It has the same name in a query and in an operation of a group."""
+
+    name: Literal["idempotency_key", "first_attempt"]
+    text: str
+
+
 def random_key() -> str:
-    """Draws an idempotency key from the kernel. Copies of a snapshotted process would share any state of ours."""
+    """Draws a key or a group's ID from the kernel. Copies of a snapshotted process would share any state of ours."""
     return os.urandom(_KEY_BYTES).hex()
 
 
@@ -61,6 +68,7 @@ class Route:
         self.has_had_reply = False
         self.keyless_until = 0.0
         self.groupless_until = 0.0
+        self.idless_until = 0.0
         # When a call last got a result, or an error that is final.
         self.answered_at = 0.0
 
@@ -80,6 +88,9 @@ class Route:
 
     def suspend_groups(self) -> None:
         self.groupless_until = time.monotonic() + _FALLBACK_PERIOD
+
+    def suspend_group_ids(self) -> None:
+        self.idless_until = time.monotonic() + _FALLBACK_PERIOD
 
 
 class Attempt:
@@ -111,11 +122,11 @@ class Retries:
         self._deadline = deadline
         self._uses_budget = uses_budget
 
-    def on_failure(self, failure: Failure) -> Decision:
+    def on_failure(self, failure: Failure, has_first_attempt: bool = False) -> Decision:
         route = self._route
         attempt = failure.attempt
         self.failures += 1
-        failed = self._describe(failure)
+        failed = self._describe(failure, has_first_attempt)
         decision = self.policy.on_failure(failed)
         if self.policy.is_in_doubt and self._deadline.key_age is None:
             self._deadline.key_age = attempt.age
@@ -144,7 +155,7 @@ class Retries:
             pause * 1000,
         )
 
-    def _describe(self, failure: Failure) -> FailedAttempt:
+    def _describe(self, failure: Failure, has_first_attempt: bool) -> FailedAttempt:
         error = failure.error
         attempt = failure.attempt
         now = time.monotonic()
@@ -154,6 +165,7 @@ class Retries:
             has_bad_certificate=isinstance(error.__cause__, ssl.SSLCertVerificationError),
             is_of_one_op=failure.is_of_one_op,
             is_gateway_refusal=error._gateway_delay is not None,
+            has_first_attempt=has_first_attempt,
             retry_after=self._retry_after(error),
             duration=now - attempt.age.started_at,
             now=now,
