@@ -41,7 +41,67 @@ const TYPICAL_VALUE_BYTES: usize = 32;
 
 /// The hash of the text that a client has chosen for one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct IdempotencyKey([u8; 16]);
+pub struct IdempotencyKey {
+    hash: [u8; 16],
+    /// Set if the write may be listed in the result of a group, which must then be looked up first.
+    pub first_attempt: Option<FirstAttempt>,
+}
+
+/// The hash of the text that a client has chosen for one group. Its writes share one result, which the service
+/// describes in `group_result.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct GroupId([u8; 16]);
+
+/// A call of a group that has an ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct FirstAttempt {
+    /// The group.
+    pub group: GroupId,
+    /// The position of the call in it.
+    pub index: u8,
+}
+
+impl GroupId {
+    /// Reads an ID.
+    ///
+    /// # Errors
+    /// It is empty, too long, or not printable ASCII.
+    pub fn parse(text: &[u8]) -> Result<Self> {
+        hash_of_text(text, "a group_id").map(Self)
+    }
+
+    /// The key of the call at `index`.
+    pub fn key_of_call(self, index: u8) -> IdempotencyKey {
+        IdempotencyKey {
+            first_attempt: Some(FirstAttempt { group: self, index }),
+            ..self.derive_key(&[index])
+        }
+    }
+
+    /// Where the result of the group's writes in one namespace is stored.
+    pub fn slot(self, caller: &Caller, namespace: &str) -> ResultSlot {
+        ResultSlot {
+            row_key: self.derive_key(&[]).row_key(caller, namespace, &[]),
+            request: RequestHash::of(b"group"),
+        }
+    }
+
+    /// The hashed bytes begin with a zero, which no key of a user has.
+    fn derive_key(self, suffix: &[u8]) -> IdempotencyKey {
+        let bytes = [&[0], &self.0[..], suffix].concat();
+        IdempotencyKey::of_hash(xxh3_128(&bytes).to_le_bytes())
+    }
+}
+
+fn hash_of_text(text: &[u8], name: &str) -> Result<[u8; 16]> {
+    let is_printable = text.iter().all(|byte| (b' '..=b'~').contains(byte));
+    if !is_printable || text.is_empty() || text.len() > MAX_IDEMPOTENCY_KEY_BYTES {
+        return Err(Error::invalid(format!(
+            "{name} has 1 to {MAX_IDEMPOTENCY_KEY_BYTES} printable ASCII characters; use a random UUID"
+        )));
+    }
+    Ok(xxh3_128(text).to_le_bytes())
+}
 
 impl IdempotencyKey {
     /// Reads a key, which may stand in double quotes as in a structured header.
@@ -53,13 +113,28 @@ impl IdempotencyKey {
             [b'"', inner @ .., b'"'] => inner,
             _ => text,
         };
-        let is_printable = text.iter().all(|byte| (b' '..=b'~').contains(byte));
-        if !is_printable || text.is_empty() || text.len() > MAX_IDEMPOTENCY_KEY_BYTES {
-            return Err(Error::invalid(format!(
-                "an idempotency key has 1 to {MAX_IDEMPOTENCY_KEY_BYTES} printable ASCII characters; use a random UUID"
-            )));
+        hash_of_text(text, "an idempotency key").map(Self::of_hash)
+    }
+
+    /// Reads the name of a first attempt: the ID of its group, a hyphen, and its index there.
+    ///
+    /// # Errors
+    /// It has another form.
+    pub fn parse_first_attempt(text: &[u8]) -> Result<Self> {
+        let parts = str::from_utf8(text).ok().and_then(|it| it.rsplit_once('-'));
+        match parts.map(|(group, index)| (group, index.parse())) {
+            Some((group, Ok(index))) => Ok(GroupId::parse(group.as_bytes())?.key_of_call(index)),
+            _ => Err(Error::invalid(
+                "first_attempt is a group_id, a hyphen, and the index of an operation from 0 to 255",
+            )),
         }
-        Ok(Self(xxh3_128(text).to_le_bytes()))
+    }
+
+    fn of_hash(hash: [u8; 16]) -> Self {
+        Self {
+            hash,
+            first_attempt: None,
+        }
     }
 
     /// The key of the row for a request of `caller` that begins with this namespace and key.
@@ -67,7 +142,10 @@ impl IdempotencyKey {
         let first_key = first_key.get(..MAX_FIRST_KEY_BYTES).unwrap_or(first_key);
         let user = caller.name().as_bytes();
         let user_length = (user.len() as u16).to_le_bytes();
-        results::row_key(namespace, &[first_key, &[0], &self.0, user, &user_length])
+        results::row_key(
+            namespace,
+            &[first_key, &[0], &self.hash, user, &user_length],
+        )
     }
 }
 
@@ -204,11 +282,13 @@ pub fn explain_full_disk(error: Error) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
     fn golden_bytes() {
-        let key = IdempotencyKey(*b"0123456789abcdef");
+        let key = IdempotencyKey::of_hash(*b"0123456789abcdef");
         let row_key = key.row_key(&Caller::UNRESTRICTED, "shop", b"k");
         assert_eq!(row_key, b"\x04shopk\x000123456789abcdefdefault\x07\0");
         let mut result = StoredResult {
@@ -223,6 +303,26 @@ mod tests {
         assert_eq!(result.versions.resolve(500), versions);
         assert_eq!(result.encode(), b"0123456789abcdef\x02\x03\x07\0\x09\x01r");
         assert_eq!(StoredResult::decode(&result.encode()), Ok(result));
+    }
+
+    #[test]
+    fn a_first_attempt_names_a_call_of_a_group() {
+        let group = GroupId::parse(b"a-b").unwrap();
+        let parse = IdempotencyKey::parse_first_attempt;
+        assert_eq!(parse(b"a-b-255"), Ok(group.key_of_call(255)));
+        for bad in [&b"a"[..], b"-1", b"a-", b"a-256", b"a-b"] {
+            assert!(parse(bad).is_err(), "{bad:?}");
+        }
+        let caller = &Caller::UNRESTRICTED;
+        let row_of = |key: IdempotencyKey| key.row_key(caller, "n", b"");
+        let rows = BTreeSet::from([
+            group.slot(caller, "n").row_key,
+            row_of(group.key_of_call(0)),
+            row_of(group.key_of_call(1)),
+            row_of(IdempotencyKey::parse(b"a-b").unwrap()),
+            row_of(IdempotencyKey::parse(b"a-b-0").unwrap()),
+        ]);
+        assert_eq!(rows.len(), 5);
     }
 
     #[test]

@@ -60,6 +60,7 @@ impl ResponseStream for Responses {
         let calls = request.calls.into_iter();
         let calls = calls.map(|call| translate(service, call).map_err(|error| error.at(0)));
         let group = CallGroup {
+            id: None,
             namespace: kv::namespace(&request.namespace).to_owned(),
             calls: calls.collect(),
             durability,

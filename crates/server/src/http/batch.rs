@@ -16,8 +16,15 @@ use crate::http::body::Upload;
 use crate::http::items::Form;
 use crate::http::query::Params;
 use crate::http::transaction::contender_of;
-use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
+use crate::http::write_headers::{
+    ATTEMPT_PARAMETER, KEY_PARAMETER, key_or_first_attempt, refuse_conditions,
+};
 use crate::http::{Reply, RequestHandler, add_consistency, json_bytes, written};
+
+/// Room for the names and the punctuation of a reply, or of an entry in it.
+const TYPICAL_FRAME_BYTES: usize = 64;
+/// Room for a version in a list.
+const TYPICAL_VERSION_BYTES: usize = 16;
 
 /// `POST /v1/batch`.
 pub(crate) async fn batch(
@@ -26,10 +33,11 @@ pub(crate) async fn batch(
     parts: &Parts,
     body: &mut Upload,
 ) -> Result<Reply> {
-    let params = Params::parse(parts.uri.query(), &["durability", KEY_PARAMETER])?;
+    let allowed_params = ["durability", KEY_PARAMETER, ATTEMPT_PARAMETER];
+    let params = Params::parse(parts.uri.query(), &allowed_params)?;
     let durability = params.durability(&frontend.service)?;
     refuse_conditions(&parts.headers)?;
-    let key = idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?;
+    let key = key_or_first_attempt(&parts.headers, &params)?;
     let (ops, _reservation) = frontend.parse_body(body, Form::Batch, parse_ops).await?;
     let precedence = frontend.core.precedence();
     let commit = match contender_of(&parts.headers) {
@@ -70,7 +78,11 @@ pub(crate) async fn batch(
 }
 
 pub(super) fn render_batch(done: &BatchWritten) -> Vec<u8> {
-    let mut out = b"{\"versions\":".to_vec();
+    let found = done.results.iter().flatten();
+    let entry_bytes = found.map(|(key, found)| TYPICAL_FRAME_BYTES + key.len() + found.value.len());
+    let list_bytes = done.versions.len() * TYPICAL_VERSION_BYTES + entry_bytes.sum::<usize>();
+    let mut out = Vec::with_capacity(TYPICAL_FRAME_BYTES + list_bytes);
+    out.extend_from_slice(b"{\"versions\":");
     push_list(&mut out, &done.versions, |out, version| {
         text::push_number(out, *version)
     });

@@ -16,6 +16,8 @@ use firn_service::request::kv::{Condition, ValueType};
 use firn_service::{Core, IdempotencyKey};
 use serde::Deserialize;
 
+use crate::http::write_headers::or_first_attempt;
+
 /// A JSON string. It borrows from the request body, unless it has escapes.
 #[derive(Debug, Deserialize, derive_more::Deref)]
 #[serde(transparent)]
@@ -54,6 +56,8 @@ pub(super) struct Members<'a> {
     if_version: Option<u64>,
     /// Only in a group.
     idempotency_key: Option<Text<'a>>,
+    /// Only in a group.
+    first_attempt: Option<Text<'a>>,
 }
 
 /// The amount of an increment. A string is accepted too, because JavaScript cannot represent every 64-bit integer as a
@@ -98,9 +102,11 @@ impl Members<'_> {
     pub(super) fn take_call(&mut self, core: &Core, body: &Bytes) -> Result<Call> {
         let key = self.idempotency_key.take();
         let key = key.map(|text| IdempotencyKey::parse(text.as_bytes()));
+        let first_attempt = self.first_attempt.take();
+        let first_attempt = first_attempt.as_ref().map(|text| text.as_bytes());
         Ok(Call {
             op: self.take_op(core, body)?,
-            idempotency_key: key.transpose()?,
+            idempotency_key: or_first_attempt(key.transpose()?, first_attempt)?,
         })
     }
 
@@ -240,6 +246,10 @@ impl Members<'_> {
             (
                 "idempotency_key outside a group",
                 self.idempotency_key.is_some(),
+            ),
+            (
+                "first_attempt outside a group",
+                self.first_attempt.is_some(),
             ),
         ];
         match members.into_iter().find(|(_, is_left)| *is_left) {

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use firn_api::http::{DOCUMENT_TYPE, KV_DURABILITY, NDJSON, push_typed_entry};
 use firn_api::text::{self, Enc};
 use firn_service::error::Result;
-use firn_service::request::group::{Answer, Call, CallGroup, MAX_CALLS, Outcome, check_call_count};
+use firn_service::request::group::{
+    Answer, Call, CallGroup, GroupId, MAX_CALLS, Outcome, check_call_count,
+};
 use firn_service::{Core, durability_name};
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
@@ -31,12 +33,21 @@ pub(super) async fn group(
     running: &Request,
 ) -> Result<Reply> {
     let service = &frontend.service;
-    let params = Params::parse(parts.uri.query(), &["durability", "consistency"])?;
+    let params = Params::parse(
+        parts.uri.query(),
+        &["durability", "consistency", "group_id"],
+    )?;
     let durability = params.durability(service)?;
     let consistency = params.consistency()?;
     refuse_headers_of_one_write(&parts.headers)?;
     let (calls, reservation) = frontend.parse_body(body, Form::Batch, parse_calls).await?;
+    let id = params.bytes("group_id").map(GroupId::parse).transpose()?;
+    // Refuse only after the body has been read, so that the client can use its connection again.
+    if id.is_some() {
+        service.check_group_id()?;
+    }
     let group = CallGroup {
+        id,
         namespace: ns.to_owned(),
         calls,
         durability,

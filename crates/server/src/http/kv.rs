@@ -15,7 +15,7 @@ use http::{HeaderValue, StatusCode};
 use crate::http::body::{ReplyBody, Upload, receive};
 use crate::http::problem::etag;
 use crate::http::query::Params;
-use crate::http::write_headers::{KEY_PARAMETER, idempotency_key};
+use crate::http::write_headers::{ATTEMPT_PARAMETER, KEY_PARAMETER, key_or_first_attempt};
 use crate::http::{Reply, RequestHandler, add_consistency, empty, key_of, written};
 
 /// `GET` and `HEAD`: hyper leaves the body of a `HEAD` reply out.
@@ -97,6 +97,7 @@ pub(crate) async fn put(
         "key_enc",
         "type",
         KEY_PARAMETER,
+        ATTEMPT_PARAMETER,
     ];
     let params = Params::parse(parts.uri.query(), &allowed_params)?;
     let durability = params.durability(&frontend.service)?;
@@ -109,7 +110,7 @@ pub(crate) async fn put(
     let condition = condition(parts)?;
     let options = WriteOptions {
         value_type: value_type(&params, parts, condition)?,
-        idempotency_key: idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?,
+        idempotency_key: key_or_first_attempt(&parts.headers, &params)?,
     };
     let key = key_of(raw, params.keys_are_base64()?)?;
     firn_service::limits::key(frontend.service.store().limits(), &key)?;
@@ -151,7 +152,8 @@ pub(crate) async fn delete(
     raw: &str,
     parts: &Parts,
 ) -> Result<Reply> {
-    let params = Params::parse(parts.uri.query(), &["durability", "key_enc", KEY_PARAMETER])?;
+    let allowed_params = ["durability", "key_enc", KEY_PARAMETER, ATTEMPT_PARAMETER];
+    let params = Params::parse(parts.uri.query(), &allowed_params)?;
     let durability = params.durability(&frontend.service)?;
     let condition = condition(parts)?;
     if condition == Some(Condition::Absent) {
@@ -166,7 +168,7 @@ pub(crate) async fn delete(
         durability,
     };
     let options = WriteOptions {
-        idempotency_key: idempotency_key(&parts.headers, params.bytes(KEY_PARAMETER))?,
+        idempotency_key: key_or_first_attempt(&parts.headers, &params)?,
         ..WriteOptions::default()
     };
     let done = frontend.service.write_with(ns, write, options).await?;

@@ -6,9 +6,14 @@ use firn_service::error::{Error, Result};
 use http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use http::{HeaderMap, HeaderName};
 
+use crate::http::query::Params;
+
 /// The query parameter that can replace the header `Idempotency-Key`. A server without support for keys refuses the
 /// parameter, whereas it would silently ignore the header.
 pub(crate) const KEY_PARAMETER: &str = "idempotency_key";
+
+/// The query parameter with which the retry of a write names its place in a group that had an ID.
+pub(crate) const ATTEMPT_PARAMETER: &str = "first_attempt";
 
 static KEY_HEADER: HeaderName = HeaderName::from_static(IDEMPOTENCY_KEY);
 
@@ -27,6 +32,29 @@ pub(crate) fn idempotency_key(
         }
     }
     Ok(key)
+}
+
+/// Like [`idempotency_key`], for a write that may have been sent in a group before.
+pub(crate) fn key_or_first_attempt(
+    headers: &HeaderMap,
+    params: &Params<'_>,
+) -> Result<Option<IdempotencyKey>> {
+    let key = idempotency_key(headers, params.bytes(KEY_PARAMETER))?;
+    or_first_attempt(key, params.bytes(ATTEMPT_PARAMETER))
+}
+
+/// Returns whichever of the two identifies a write.
+pub(crate) fn or_first_attempt(
+    key: Option<IdempotencyKey>,
+    first_attempt: Option<&[u8]>,
+) -> Result<Option<IdempotencyKey>> {
+    match (key, first_attempt) {
+        (key, None) => Ok(key),
+        (None, Some(text)) => IdempotencyKey::parse_first_attempt(text).map(Some),
+        (Some(_), Some(_)) => Err(Error::invalid(
+            "the write has an idempotency key and a first_attempt; send one",
+        )),
+    }
 }
 
 /// Refuses conditional headers such as `If-Match` on a write of several keys, where they would have no effect.

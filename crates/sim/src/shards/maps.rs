@@ -172,7 +172,7 @@ impl KeyFamily {
                 planned.push((part, value));
             }
             let begin = client.shared.tick();
-            let finished = client.group(client.shared.namespace, calls).await;
+            let finished = client.group(client.shared.namespace, None, calls).await;
             for ((part, value), finished) in planned.into_iter().zip(finished) {
                 self.record_call(begin, part, value, finished);
             }

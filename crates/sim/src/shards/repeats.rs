@@ -9,7 +9,7 @@ use firn_api::code::Code;
 use firn_engine::Durability;
 use firn_service::error::Result;
 use firn_service::request::batch::{Action, KvBatch};
-use firn_service::request::group::Call;
+use firn_service::request::group::{Call, GroupId};
 use firn_service::request::kv::Condition;
 use firn_service::{Consistency, IdempotencyKey, Service};
 use tokio::time::sleep;
@@ -36,12 +36,15 @@ enum Kind {
     Conflict,
     /// A separate put for each key. Each copy of the write batches the puts into groups differently.
     Independent,
+    /// A separate put for each key. A copy is the group with its ID, or names its first attempt there.
+    Grouped,
 }
 
 #[derive(Clone, Debug)]
 struct Write {
     kind: Kind,
     key: IdempotencyKey,
+    group: GroupId,
     /// The keys, and their values after a success.
     counters: Vec<(String, u64)>,
 }
@@ -108,26 +111,38 @@ impl Write {
         }
     }
 
-    /// The puts of [`Kind::Independent`]. They can have the same idempotency key, because their keys differ.
+    /// The separate puts. Those of [`Kind::Independent`] can have the same idempotency key, because their keys differ.
     fn calls(&self) -> Vec<Call> {
-        let call_of = |(key, next): &(String, u64)| {
+        let call_of = |(index, (key, next)): (u8, &(String, u64))| {
             let action = Action::Put {
                 value: next.to_string().into(),
                 expiry: None,
             };
+            let idempotency_key = match self.kind {
+                Kind::Grouped => self.group.key_of_call(index),
+                _ => self.key,
+            };
             Call {
                 op: op(key.as_bytes(), action, None),
-                idempotency_key: Some(self.key),
+                idempotency_key: Some(idempotency_key),
             }
         };
-        self.counters.iter().map(call_of).collect()
+        (0..).zip(&self.counters).map(call_of).collect()
     }
 
     async fn send_in_groups(&self, client: &mut Client) -> Result<Answer> {
-        let calls = self.calls();
+        let mut calls = self.calls();
+        let id = Some(self.group).filter(|_| self.kind == Kind::Grouped && client.rng.one_in(2));
+        let mut group_size = 1 + client.rng.index(calls.len());
+        if id.is_some() {
+            group_size = calls.len();
+            for call in &mut calls {
+                call.idempotency_key = None;
+            }
+        }
         let mut answer = Answer::of(String::new());
-        for group in calls.chunks(1 + client.rng.index(calls.len())) {
-            for finished in client.group(NAMESPACE, group.to_vec()).await {
+        for group in calls.chunks(group_size) {
+            for finished in client.group(NAMESPACE, id, group.to_vec()).await {
                 answer.versions.push(finished.result?.version);
             }
         }
@@ -142,7 +157,7 @@ impl Write {
             let write = self.clone();
             tasks.push(tokio::spawn(async move {
                 sleep(Duration::from_millis(sender.rng.below(MAX_DELAY_MS))).await;
-                if write.kind == Kind::Independent {
+                if matches!(write.kind, Kind::Independent | Kind::Grouped) {
                     return write.send_in_groups(&mut sender).await;
                 }
                 sender.send(true, |service| write.send(service)).await
@@ -197,14 +212,16 @@ pub(super) async fn run(mut client: Client, number: u64) {
             Kind::Commands,
             Kind::Conflict,
             Kind::Independent,
+            Kind::Grouped,
         ];
         let kind = kinds[client.rng.index(kinds.len())];
         let choices = [0..1, 1..2, 0..2];
         let written = &mut counters[choices[client.rng.index(choices.len())].clone()];
+        let name = client.shared.tick().to_string();
         let write = Write {
             kind,
-            key: IdempotencyKey::parse(client.shared.tick().to_string().as_bytes())
-                .expect("a valid key"),
+            key: IdempotencyKey::parse(name.as_bytes()).expect("a valid key"),
+            group: GroupId::parse(name.as_bytes()).expect("a valid ID"),
             counters: written
                 .iter()
                 .map(|(key, value)| (key.clone(), value + 1))

@@ -12,7 +12,7 @@ use firn_service::access::rate_limit::Client as RateClient;
 use firn_service::error::{Error, Result};
 use firn_service::range::{EntryRef, Range};
 use firn_service::request::batch::{Action, Op};
-use firn_service::request::group::{Answer, Call, CallGroup, Outcome};
+use firn_service::request::group::{Answer, Call, CallGroup, GroupId, Outcome};
 use firn_service::request::kv::Condition;
 use firn_service::request::scan::{RangeQuery, Sink};
 use firn_service::{Consistency, Service};
@@ -236,10 +236,12 @@ impl Client {
     pub(super) async fn group(
         &mut self,
         namespace: &'static str,
+        id: Option<GroupId>,
         calls: Vec<Call>,
     ) -> Vec<Finished> {
         let count = calls.len();
         let group = CallGroup {
+            id,
             namespace: namespace.into(),
             calls: calls.into_iter().map(Ok).collect(),
             durability: Durability::Sync,

@@ -96,6 +96,7 @@ pub const OPERATIONS: &[Operation] = &[
             "If-None-Match",
             "Idempotency-Key",
             "idempotency_key",
+            "first_attempt",
         ],
         body: Some("bytes"),
         replies: &[
@@ -118,6 +119,7 @@ pub const OPERATIONS: &[Operation] = &[
             "If-Match",
             "Idempotency-Key",
             "idempotency_key",
+            "first_attempt",
         ],
         body: None,
         replies: &[
@@ -192,6 +194,7 @@ pub const OPERATIONS: &[Operation] = &[
             "durability",
             "Idempotency-Key",
             "idempotency_key",
+            "first_attempt",
             "KV-Transaction",
             "KV-Max-Wait",
         ],
@@ -206,7 +209,7 @@ pub const OPERATIONS: &[Operation] = &[
         method: "post",
         path: "/v1/group",
         summary: "Run up to 256 independent operations, each with its own outcome.",
-        parameters: &["durability", "consistency"],
+        parameters: &["durability", "consistency", "group_id"],
         body: Some("Group"),
         replies: &[
             (

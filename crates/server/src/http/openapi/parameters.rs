@@ -65,6 +65,18 @@ pub const PARAMETERS: &[Parameter] = &[
          the header.",
     ),
     parameter(
+        "group_id",
+        "query",
+        "string",
+        "A random text for one request. It makes the writes that have no idempotency key safe to repeat.",
+    ),
+    parameter(
+        "first_attempt",
+        "query",
+        "string",
+        "Repeats a write of a group: its `group_id`, a hyphen, and the index of the operation.",
+    ),
+    parameter(
         "type",
         "query",
         "string",

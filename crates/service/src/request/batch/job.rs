@@ -26,15 +26,15 @@ impl Service {
         slot: Option<Arc<ResultSlot>>,
         durability: Durability,
     ) -> BoxFuture<'_, Result<BatchWritten>> {
-        let request = CommandRequest {
+        let request = Arc::new(CommandRequest {
             durability: Some(durability),
             notify_flags: self.redis().notify_flags(),
             result_slot: slot,
             ..CommandRequest::of_batch(Arc::clone(&batch))
-        };
+        });
         Box::pin(async move {
             let run = || async {
-                let response = self.call_and_publish(request.clone()).await?;
+                let response = self.call_and_publish(Arc::clone(&request)).await?;
                 let unreadable = || {
                     Error::new(
                         Code::OutcomeUnknown,

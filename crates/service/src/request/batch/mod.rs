@@ -12,6 +12,7 @@
 //! A plain batch with an idempotency key is written with its result. If any condition fails, a job decides again. So
 //! only a job ever reads a stored result, or stores a failure.
 
+mod group_result;
 mod job;
 mod plain;
 mod validate;
@@ -27,15 +28,26 @@ pub use firn_kv::batch::{Action, Found, KvBatch, Op};
 use firn_replica::shard::results;
 use firn_store::backend::ScopedNamespace;
 use firn_store::error::{Error, Result};
-use firn_store::idempotency::{IdempotencyKey, ResultSlot, StoredResult, explain_full_disk};
+use firn_store::idempotency::{
+    FirstAttempt, IdempotencyKey, ResultSlot, StoredResult, explain_full_disk,
+};
 use firn_store::range::Range;
 pub(crate) use plain::Submitted;
 use smallvec::SmallVec;
 pub use written::BatchWritten;
 
-use crate::request::batch::plain::{NewResult, PlainWrite};
+use crate::request::batch::plain::{NewResult, PlainWrite, Reported};
 use crate::request::batch::validate::Namespaces;
 use crate::service::Service;
+
+/// The error of a write whose group could not be closed.
+pub(crate) fn explain_closing(op: &Op, error: Error) -> Error {
+    if op.action.adds_data() {
+        error
+    } else {
+        explain_full_disk(error)
+    }
+}
 
 impl Service {
     /// Like [`Service::apply`], without an idempotency key.
@@ -67,6 +79,11 @@ impl Service {
         if self.precedence().is_any_reserved() {
             self.precedence().admit_batch(&batch).await;
         }
+        if let Some(attempt) = key.and_then(|key| key.first_attempt)
+            && let Some(done) = Box::pin(self.result_of(&batch, attempt, durability)).await?
+        {
+            return Ok(done);
+        }
         let notify_flags = self.redis().notify_flags();
         let mut is_plain = batch.is_plain(notify_flags);
         let room = batch.require_room(self.kv());
@@ -94,6 +111,7 @@ impl Service {
                 namespaces,
                 results: result.into_iter().collect(),
                 durability,
+                may_span_shards: true,
             };
             let written = self.write_plain_with_events(plain, notify_flags).await;
             match (written, for_job) {
@@ -112,6 +130,23 @@ impl Service {
         done
     }
 
+    /// The result that the first attempt of a write has in its group's row, if any.
+    async fn result_of(
+        &self,
+        batch: &KvBatch,
+        attempt: FirstAttempt,
+        durability: Durability,
+    ) -> Result<Option<BatchWritten>> {
+        let [op] = &batch.ops[..] else {
+            let detail = "first_attempt names one operation of a group, but this batch has several";
+            return Err(Error::invalid(detail));
+        };
+        let closed = self.close_group(batch.namespace_of(op), attempt.group, durability);
+        let closed = closed.await.map_err(|error| explain_closing(op, error))?;
+        let version = closed.version_of(attempt);
+        Ok(version.map(|version| BatchWritten::plain(vec![Some(version)], durability)))
+    }
+
     async fn new_result(&self, batch: &Arc<KvBatch>, row_key: Vec<u8>) -> Result<NewResult> {
         let rows = self.result_rows().await?;
         let hashed = Arc::clone(batch);
@@ -121,7 +156,7 @@ impl Service {
             slot: Arc::new(ResultSlot { row_key, request }),
             rows,
             expiry: StoredResult::expiry(self.store().time_ms()),
-            ops: 0..batch.ops.len(),
+            reported: Reported::Ops(0..batch.ops.len()),
         })
     }
 
@@ -137,17 +172,12 @@ impl Service {
         durability: Durability,
         keys: &[Option<IdempotencyKey>],
     ) -> Result<BatchWritten> {
-        let store = self.store();
-        store.confirm_login(self.caller()).await?;
-        batch.require_room(self.kv())?;
-        let scoped = store
-            .namespace_to_write(self.caller(), &batch.namespace)
-            .await?;
-        let mut results = SmallVec::new();
+        let mut plain = self.blind_write(batch, durability).await?;
         if keys.iter().any(Option::is_some) {
             let rows = self.result_rows().await?;
-            let expiry = StoredResult::expiry(store.time_ms());
-            results.reserve(keys.len());
+            let expiry = StoredResult::expiry(self.store().time_ms());
+            let batch = &plain.batch;
+            plain.results.reserve(keys.len());
             for (index, (op, key)) in batch.ops.iter().zip(keys).enumerate() {
                 let Some(key) = key else { continue };
                 let ops = index..index + 1;
@@ -155,22 +185,33 @@ impl Service {
                     row_key: key.row_key(self.caller(), &batch.namespace, &op.key),
                     request: batch.hash_of(ops.clone()),
                 };
-                results.push(NewResult {
+                plain.results.push(NewResult {
                     slot: Arc::new(slot),
                     rows: rows.clone(),
                     expiry,
-                    ops,
+                    reported: Reported::Ops(ops),
                 });
             }
         }
-        let plain = PlainWrite {
+        self.write_plain_with_events(plain, self.redis().notify_flags())
+            .await
+    }
+
+    /// Prepares a batch for [`Service::apply_each`]. It has no results yet.
+    async fn blind_write(&self, batch: Arc<KvBatch>, durability: Durability) -> Result<PlainWrite> {
+        let store = self.store();
+        store.confirm_login(self.caller()).await?;
+        batch.require_room(self.kv())?;
+        let scoped = store
+            .namespace_to_write(self.caller(), &batch.namespace)
+            .await?;
+        Ok(PlainWrite {
             namespaces: Namespaces::only(scoped, batch.ops.len()),
             batch,
-            results,
+            results: SmallVec::new(),
             durability: store.effective_durability(durability),
-        };
-        let notify_flags = self.redis().notify_flags();
-        self.write_plain_with_events(plain, notify_flags).await
+            may_span_shards: true,
+        })
     }
 
     /// The namespace in which requests with an idempotency key store their results.

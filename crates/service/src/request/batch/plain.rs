@@ -34,15 +34,29 @@ pub(super) struct NewResult {
     pub(super) slot: Arc<ResultSlot>,
     pub(super) rows: ScopedNamespace,
     pub(super) expiry: Expiry,
-    /// The operations of the batch that make up its request.
-    pub(super) ops: Range<usize>,
+    pub(super) reported: Reported,
+}
+
+/// The operations of a batch whose versions a result lists.
+pub(super) enum Reported {
+    /// Those of one request.
+    Ops(Range<usize>),
+    /// For each call of a group, its operation if the batch has it.
+    Calls(Vec<Option<usize>>),
 }
 
 impl NewResult {
     fn add_to(&self, batch: &mut Batch, write_indexes: &[Option<usize>]) -> Result<()> {
+        let versions = match &self.reported {
+            Reported::Ops(ops) => WrittenVersions::before(batch.len(), &write_indexes[ops.clone()]),
+            Reported::Calls(ops) => {
+                let writes: Vec<_> = ops.iter().map(|op| write_indexes[(*op)?]).collect();
+                WrittenVersions::before(batch.len(), &writes)
+            }
+        };
         let result = StoredResult {
             request: self.slot.request,
-            versions: WrittenVersions::before(batch.len(), &write_indexes[self.ops.clone()]),
+            versions,
             reply: Vec::new(),
         };
         let row_key = &self.slot.row_key;
@@ -69,6 +83,12 @@ fn add_op(store: &Store, batch: &mut Batch, op: &Op, scoped: &ScopedNamespace) -
     }
 }
 
+fn mode_of(batch: &Batch, durability: Durability) -> WriteMode {
+    let may_block = batch.encoded_len() > INLINE_WRITE_BYTES
+        || batch.conditions().len() > MAX_INLINE_CONDITIONS;
+    WriteMode::plain(durability, may_block)
+}
+
 /// Where a plain batch was written.
 pub(crate) enum Submitted {
     /// In this store. On a standalone server, its sync may still be running.
@@ -84,6 +104,8 @@ pub(super) struct PlainWrite {
     /// The idempotency results to store. If one of them already exists, the batch fails with a failed condition.
     pub(super) results: SmallVec<NewResult, 1>,
     pub(super) durability: Durability,
+    /// If not set, the batch is one entry in this store's log, or fails.
+    pub(super) may_span_shards: bool,
 }
 
 impl PlainWrite {
@@ -139,8 +161,9 @@ impl Service {
         })
     }
 
-    async fn write_plain(&self, plain: PlainWrite) -> Result<BatchWritten> {
+    pub(super) async fn write_plain(&self, plain: PlainWrite) -> Result<BatchWritten> {
         let durability = plain.durability;
+        let may_span_shards = plain.may_span_shards;
         let ops = &plain.batch.ops;
         let has_condition = |&index: &usize| ops[index].condition.is_some();
         let conditional: Vec<usize> = (0..ops.len()).filter(has_condition).collect();
@@ -152,7 +175,7 @@ impl Service {
             Box::pin(self.store().queue(WorkKind::Write, encode)).await?
         };
         match self
-            .commit(batch, !conditional.is_empty(), durability)
+            .commit(batch, !conditional.is_empty(), durability, may_span_shards)
             .await
         {
             Ok(versions) => {
@@ -178,12 +201,18 @@ impl Service {
         batch: Batch,
         has_conditions: bool,
         durability: Durability,
+        may_span_shards: bool,
     ) -> Result<Versions> {
         if has_conditions {
             self.store().expire_keys_of_conditions(&batch).await?;
         }
+        let mode = mode_of(&batch, durability);
         let mut batch = Some(batch);
-        let submitted = self.submit_plain(&mut batch, durability).await?;
+        let submitted = if may_span_shards {
+            self.submit_plain(&mut batch, durability).await?
+        } else {
+            Submitted::Here(self.store().apply_here(&mut batch, mode).await?)
+        };
         match submitted {
             Submitted::Here(receipt) => receipt.acknowledged().await.map(Versions::Consecutive),
             Submitted::OverShards(versions) => Ok(versions),
@@ -205,9 +234,7 @@ impl Service {
         if let Some(batch) = slot
             && (!store.is_sharded() || self.shards().committer.passes_fence(batch))
         {
-            let may_block = batch.encoded_len() > INLINE_WRITE_BYTES
-                || batch.conditions().len() > MAX_INLINE_CONDITIONS;
-            let mode = WriteMode::plain(durability, may_block);
+            let mode = mode_of(batch, durability);
             match store.apply_here(slot, mode).await {
                 // The store has become sharded, or a key was moved or locked, since the test above.
                 Err(error) if error.is_fenced() => {}

@@ -14,6 +14,7 @@ use smallvec::SmallVec;
 use crate::service::Service;
 
 /// The namespaces of a batch's operations, each with the number of consecutive operations that use it.
+#[derive(Default)]
 pub(super) struct Namespaces(SmallVec<(ScopedNamespace, usize), 1>);
 
 impl Namespaces {

@@ -176,26 +176,24 @@ impl Service {
     /// Runs a request, and publishes its events before it returns.
     pub(crate) async fn call_and_publish(
         &self,
-        request: CommandRequest,
+        request: Arc<CommandRequest>,
     ) -> Result<CommandResponse> {
         let may_publish =
             request.notify_flags != 0 || request.commands().scripts().next().is_some();
-        let service = self.clone();
-        let call = Box::pin(async move {
-            let response = service.call(Arc::new(request)).await.map_err(into_coded)?;
-            service
-                .inner
-                .publisher
-                .publish_events(&response.events)
-                .await;
-            Ok(response)
-        });
         if !may_publish {
-            return call.await;
+            return self.call_then_publish(request).await;
         }
+        let service = self.clone();
+        let call = Box::pin(async move { service.call_then_publish(request).await });
         run_detached(call)
             .await
             .ok_or_else(|| unacknowledged(None))?
+    }
+
+    async fn call_then_publish(&self, request: Arc<CommandRequest>) -> Result<CommandResponse> {
+        let response = self.call(request).await.map_err(into_coded)?;
+        self.inner.publisher.publish_events(&response.events).await;
+        Ok(response)
     }
 
     /// Like [`Service::command`], for the server's own housekeeping.
@@ -290,7 +288,7 @@ impl Service {
     /// Runs a request, publishes its events, and decodes its replies.
     async fn replies_to(&self, request: CommandRequest) -> Result<Vec<Reply>> {
         let count = request.commands().len();
-        let answer = self.call_and_publish(request).await?;
+        let answer = Box::pin(self.call_and_publish(Arc::new(request))).await?;
         let mut at = 0;
         let mut replies = Vec::with_capacity(count);
         while replies.len() < count {

@@ -20,8 +20,8 @@
 //! # Invariants
 //!
 //! 1. **Each call gets exactly one outcome,** as soon as it is known. Calls have no order among each other.
-//! 2. **Each write stores its own result** under its idempotency key, as it would alone. So a repeat may come in
-//!    another group or alone, or after its key has moved.
+//! 2. **A repeat may come in another group or alone,** or after its key has moved. A write stores its own result under
+//!    its idempotency key, as it would alone. In a group with an ID, the blind writes share one (`batch::group_result`).
 //! 3. **A call goes alone after a shared write only if that has certainly written nothing.**
 //! 4. **A call does not wait for a transaction or for a shard that is down,** because it would keep the connection of
 //!    the whole group. It is refused, and can be sent again.
@@ -42,6 +42,7 @@ use firn_replica::shard::ShardId;
 use firn_store::access::rate_limit::Client;
 use firn_store::backend::Consistency;
 use firn_store::error::{Error, RETRY_SOON_MS, Result};
+pub use firn_store::idempotency::GroupId;
 pub use outcomes::Outcomes;
 pub use step::{Answer, Call, MAX_CALLS, MAX_VALUE_BYTES, Outcome};
 
@@ -51,6 +52,8 @@ use crate::service::Service;
 /// The calls of one request.
 #[derive(Debug)]
 pub struct CallGroup {
+    /// Makes the writes that have no idempotency key safe to repeat.
+    pub id: Option<GroupId>,
     /// The namespace of the calls that name none.
     pub namespace: String,
     /// The calls. A call that the front end could not parse is an `Err`, which becomes its outcome.
@@ -134,6 +137,7 @@ impl Service {
                     service: self.clone(),
                     namespace: namespace.as_str().into(),
                     other_shard,
+                    group: group.id,
                     demand: Arc::clone(&demand),
                 };
                 if !gets.is_empty() {

@@ -9,7 +9,7 @@ use firn_kv::batch::{Action, Op};
 use firn_kv::view::content::Content;
 use firn_replica::shard::ShardId;
 use firn_store::error::{Error, Result};
-use firn_store::idempotency::IdempotencyKey;
+use firn_store::idempotency::{GroupId, IdempotencyKey};
 use tokio::sync::Notify;
 
 use crate::service::Service;
@@ -37,6 +37,15 @@ pub struct Answer {
     pub version: Option<u64>,
     /// The key and the entry that it returns.
     pub found: Option<(Bytes, Content)>,
+}
+
+impl Answer {
+    pub(super) fn written(version: Option<u64>) -> Self {
+        Self {
+            version,
+            found: None,
+        }
+    }
 }
 
 /// The result of one call of a group.
@@ -125,6 +134,8 @@ pub(super) struct Part {
     pub(super) namespace: Arc<str>,
     /// The shard that probably owns their keys. `None` for this node's shard.
     pub(super) other_shard: Option<ShardId>,
+    /// The ID of their group.
+    pub(super) group: Option<GroupId>,
     /// See [`Outcomes::demand`](super::Outcomes::demand).
     pub(super) demand: Arc<Notify>,
 }

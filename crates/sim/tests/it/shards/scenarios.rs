@@ -141,9 +141,9 @@ fn with_repeats(mut plan: ShardPlan) -> ShardPlan {
 
 #[test]
 fn repeats_with_one_idempotency_key_have_one_effect() {
-    let plans = [without_faults(0), ShardPlan::new(1), ShardPlan::new(2)];
+    let with_faults = (1..=sized(2, 200)).map(ShardPlan::new);
     run_plans(
-        plans.into_iter().map(with_repeats),
+        with_faults.chain([without_faults(0)]).map(with_repeats),
         &[("accept", 20), ("commit", 20)],
     );
 }
