@@ -172,8 +172,9 @@ impl Attempt {
     fn take_next(&mut self) -> Option<Member> {
         loop {
             let member = if self.newest_turns > 0 && !self.is_single_step {
+                let newest = self.pending.pop_back()?;
                 self.newest_turns -= 1;
-                self.pending.pop_back()?
+                newest
             } else {
                 self.pending.pop_front()?
             };
