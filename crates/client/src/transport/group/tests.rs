@@ -450,7 +450,7 @@ async fn calls_go_alone_for_a_while_after_a_group_is_refused() {
     tokio::time::advance(Duration::from_secs(10)).await;
     tokio::time::resume();
     put(&client, "d");
-    assert!(group_id(&mock.next().await).is_some());
+    assert_eq!(mock.next().await.line, "POST /v1/group");
 }
 
 #[tokio::test]
