@@ -2,7 +2,7 @@
 //!
 //! **The problem.** glibc maps new pages for each large buffer, and returns them when it is freed. The kernel then
 //! faults in and clears every page, which is most of the cost of a large reply. Left alone, glibc learns to keep such
-//! buffers, but up to 64 MiB in each of its *arenas*, of which every thread may get one. That defeats the memory budget.
+//! buffers, but up to 64 MiB in each of its *arenas*, of which every thread may get one. That defeats the budget.
 //!
 //! So the thresholds are fixed. A server sets them by its budget: with 512 MiB and two CPUs, each of 8 arenas may keep
 //! 16 MiB of free memory, and reuses buffers of up to 8 MiB.

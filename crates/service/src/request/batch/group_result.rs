@@ -4,8 +4,8 @@
 //!
 //! **The technique.** A client gives a group a random [ID](GroupId). The batch of its blind writes then has one row,
 //! which lists their versions by their index in the group. A retry names its [first attempt](FirstAttempt), and begins
-//! by *closing* that group: it stores an empty row, unless there is one. That is fencing: a delayed first attempt can no
-//! longer be applied. If the row lists the call, that is its result. Otherwise the call runs with a result of its own.
+//! by *closing* that group: it stores an empty row, unless there is one. That is fencing: a delayed first attempt can
+//! no longer be applied. If the row lists the call, that is its result. Otherwise it runs with a result of its own.
 //!
 //! ```text
 //! group G: put a, put b ──► {if row G is absent: a = 7, b = 8, row G = [7, 8]}       the reply is lost

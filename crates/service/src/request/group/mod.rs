@@ -21,7 +21,7 @@
 //!
 //! 1. **Each call gets exactly one outcome,** as soon as it is known. Calls have no order among each other.
 //! 2. **A repeat may come in another group or alone,** or after its key has moved. A write stores its own result under
-//!    its idempotency key, as it would alone. In a group with an ID, the blind writes share one (`batch::group_result`).
+//!    its idempotency key, as it would alone. In a group with an ID, the blind writes share one.
 //! 3. **A call goes alone after a shared write only if that has certainly written nothing.**
 //! 4. **A call does not wait for a transaction or for a shard that is down,** because it would keep the connection of
 //!    the whole group. It is refused, and can be sent again.
