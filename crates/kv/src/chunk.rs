@@ -9,6 +9,7 @@
 //! looked up. The other fields have the [encoding](firn_common::wire) of their types.
 
 use firn_api::code::Code;
+use firn_api::limits::DEFAULT_PAGE_BYTES;
 use firn_common::wire::Reader;
 use firn_common::wire_struct;
 use firn_io::codec::{put_bytes, put_varint_u64};
@@ -173,8 +174,11 @@ impl Demand {
         Class::sized("entries", self.entries.min(self.bytes))
     }
 
-    /// The most entries that are needed.
-    pub fn entries(&self) -> u64 {
+    /// How many entries a scan should read ahead. None if a low limit on bytes may end it long before.
+    pub fn entries_to_read_ahead(&self) -> u64 {
+        if self.bytes < DEFAULT_PAGE_BYTES {
+            return 0;
+        }
         self.entries
     }
 

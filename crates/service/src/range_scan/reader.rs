@@ -11,6 +11,7 @@ use firn_common::BoxFuture;
 use firn_common::cancellation::Cancellation;
 use firn_engine::ScanOptions;
 use firn_kv::Kv;
+use firn_kv::chunk::Demand;
 use firn_kv::view::collections::TypedValues;
 use firn_shard::Shards;
 use firn_shard::scan::Scanner;
@@ -400,7 +401,8 @@ impl RangeReader {
             keys_only: scan.query.keys_only,
         };
         let iter = self.store.iter_snapshot(scoped, options, &snapshot)?;
-        iter.read_ahead(scan.query.limit.unwrap_or(u64::MAX));
+        let demand = Demand::new(scan.query.limit, scan.query.max_bytes);
+        iter.read_ahead(demand.entries_to_read_ahead());
         Ok(Source::Local(Box::new(LocalSource {
             iter,
             typed: TypedValues::new(&self.kv, caller, scoped, snapshot.clone(), scan.detail()),

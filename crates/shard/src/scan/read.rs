@@ -330,7 +330,7 @@ impl Scanner {
                     ..span.scan_options()
                 };
                 iter = iter.with(pin.view.snapshot.scan(namespace, options)?);
-                iter.read_ahead(demand.entries());
+                iter.read_ahead(demand.entries_to_read_ahead());
             }
             let mut chunk = EntryChunk::default();
             while let Some(entry) = iter.next()? {

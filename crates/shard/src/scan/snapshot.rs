@@ -351,7 +351,7 @@ impl Scanner {
         let mut iter = self
             .store
             .iter_snapshot(&data.scoped, options, &data.snapshot)?;
-        iter.read_ahead(selection.demand.entries());
+        iter.read_ahead(selection.demand.entries_to_read_ahead());
         let caller = &Caller::UNRESTRICTED;
         let snapshot = data.snapshot.clone();
         let mut typed =

@@ -167,6 +167,17 @@ async fn a_cold_range_asks_for_its_blocks_together() {
     }
 }
 
+#[tokio::test]
+async fn a_low_limit_on_bytes_limits_the_read_ahead() {
+    let slow = SlowServer::start(|_| {}).await;
+    load(&slow, &mut slow.resp().await, &["MSET"], VALUE_BYTES).await;
+    let target = "/v1/range?limit=1000&max_bytes=1000";
+    assert_eq!(slow.server.send("GET", target, &[], b"").await.status, 200);
+    let before = slow.disk().read_waits();
+    slow.server.send("GET", "/v1/keys/k0100", &[], b"").await;
+    assert_eq!(slow.disk().read_waits() - before, 1);
+}
+
 /// Time passes whenever it is read, so every event loop appears to be busy.
 #[derive(Debug)]
 struct BusyClock(ManualClock);
