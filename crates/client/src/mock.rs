@@ -167,7 +167,7 @@ impl Request {
 
     /// Begins the reply to a group.
     pub(crate) async fn begin_lines(&mut self) {
-        let headers = "kv-durability: sync\r\ntransfer-encoding: chunked";
+        let headers = "kv-durability: sync\r\nkv-group-ids: welcome\r\ntransfer-encoding: chunked";
         self.write(&format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\n"))
             .await;
     }
@@ -185,7 +185,8 @@ impl Request {
             line["index"] = index.into();
             body += &format!("{line}\n");
         }
-        self.respond(200, "kv-durability: sync\r\n", &body).await;
+        let headers = "kv-durability: sync\r\nkv-group-ids: welcome\r\n";
+        self.respond(200, headers, &body).await;
     }
 
     /// Lets a whole group succeed. The value of each key is the key.

@@ -346,9 +346,6 @@ impl<'a> Attempts<'a> {
         {
             shared.addresses.leave(address);
         }
-        if decision.replaces_key {
-            self.random_key = Some(RandomKey::Plain(unique_id()));
-        }
         if had_key && !self.policy.has_key {
             self.was_key_refused = code != Some(Code::LimitExceeded);
         }

@@ -80,7 +80,7 @@ impl Transport {
                     }
                     Outcome::Unsent => return Err(attempts.unsent_error()),
                     Outcome::GoAlone => is_groupable = false,
-                    Outcome::Repeat | Outcome::IdRefused => {}
+                    Outcome::Repeat => {}
                 }
                 continue;
             }
@@ -181,7 +181,7 @@ impl Transport {
                 .late_outcome()
                 .unwrap_or_else(|| Outcome::failed_alone(attempts.time_out())),
         };
-        if attempts.needs_key() && !matches!(outcome, Outcome::Done(_) | Outcome::IdRefused) {
+        if attempts.needs_key() && !matches!(outcome, Outcome::Done(_)) {
             attempts.random_key = send_record.key_of(handle.position);
         }
         outcome

@@ -78,8 +78,6 @@ pub(super) enum Outcome {
     /// The operation was not run, or is a read. Retry it at once: the client has since suspended groups, or stopped
     /// using the node.
     Repeat,
-    /// The server has refused the group's ID, and has run nothing. Retry at once, and forget that ID.
-    IdRefused,
 }
 
 impl Outcome {
@@ -244,8 +242,8 @@ pub(super) struct Groups {
     /// Turns grouping off for a while if the server refuses groups, or if it limits the rate, where groups gain
     /// nothing.
     pub(super) suspension: Suspension,
-    /// Turns the IDs of groups off for a while if the server refuses them.
-    pub(super) id_suspension: Suspension,
+    /// Whether the last group got a reply that welcomes the IDs of groups.
+    pub(super) are_ids_welcome: AtomicBool,
     /// Whether the last get returned a value too large for a group. If so, gets are sent alone. Otherwise each further
     /// large value would be requested twice: in a group, and then alone.
     are_values_large: AtomicBool,

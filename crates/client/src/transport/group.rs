@@ -5,7 +5,6 @@
 //! |---|---|
 //! | has a line for each operation | get their own results and errors |
 //! | breaks off, or never comes | fail together, except those whose line has arrived |
-//! | refuses the group's ID | were not run, and are sent again with keys of their own; IDs are suspended |
 //! | is a permanent error, such as a proxy's 404 | were not run, and are sent alone; grouping is suspended |
 
 #[cfg(test)]
@@ -13,6 +12,7 @@ mod tests;
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use firn_api::code::Code;
@@ -36,6 +36,8 @@ use crate::transport::policy::REPEAT_LIMIT;
 use crate::transport::{ApiRequest, AttemptError, AttemptPlan, Transport};
 
 const GROUP_TARGET: &str = "/v1/group";
+/// The header of a reply that welcomes the IDs of groups.
+const KV_GROUP_IDS: &str = "kv-group-ids";
 
 type Attempt<T> = Result<T, AttemptError>;
 
@@ -43,8 +45,6 @@ type Attempt<T> = Result<T, AttemptError>;
 struct Flight<'a> {
     transport: &'a Transport,
     is_write: bool,
-    /// Whether the request has a `group_id`.
-    has_id: bool,
     /// The channels to the calls, indexed like the operations in the request. `None` once a call has got its outcome.
     callers: Vec<Option<Caller>>,
     unanswered: usize,
@@ -90,7 +90,7 @@ impl Transport {
         let groups = &self.shared.groups;
         let has_id = members.iter().any(|(member, _)| member.needs_key)
             && !members.iter().any(|(member, _)| member.is_keyless)
-            && !groups.id_suspension.is_active();
+            && groups.are_ids_welcome.load(Ordering::Relaxed);
         let mut send_record = SendRecord {
             address: lane.address.unwrap_or(self.current_address()),
             age: Stopwatch::start(),
@@ -136,7 +136,6 @@ impl Transport {
         let flight = Flight {
             transport: self,
             is_write: lane.is_write,
-            has_id,
             unanswered: callers.len(),
             has_answer: false,
             callers,
@@ -178,7 +177,11 @@ fn request_of(lane: &Lane, group_id: Option<&str>, ops: &[Vec<u8>]) -> ApiReques
 impl Flight<'_> {
     /// Sends the request, and delivers the lines until each call has had one. Returns the rest of the reply.
     async fn exchange(&mut self, request: &ApiRequest, plan: AttemptPlan) -> Attempt<Lines> {
-        let Reply { response, source } = self.transport.send(request, plan).await?;
+        let reply = self.transport.send(request, plan).await;
+        let welcomes_ids = |reply: &Reply| reply.response.headers().contains_key(KV_GROUP_IDS);
+        let are_ids_welcome = &self.transport.shared.groups.are_ids_welcome;
+        are_ids_welcome.store(reply.as_ref().is_ok_and(welcomes_ids), Ordering::Relaxed);
+        let Reply { response, source } = reply?;
         let header = response.headers().get(KV_DURABILITY);
         let durability = header.and_then(|name| durability_of(name.to_str().ok()?));
         let mut lines = Lines::new(response.into_body());
@@ -265,14 +268,6 @@ impl Flight<'_> {
 
     /// Fails or repeats the calls whose result has not arrived.
     fn fail(self, failed: &AttemptError) {
-        let code = failed.error.code();
-        if self.has_id && matches!(code, Some(Code::Unsupported | Code::UnknownParameter)) {
-            self.transport.shared.groups.id_suspension.begin();
-            for caller in self.callers.into_iter().flatten() {
-                drop(caller.send(Outcome::IdRefused));
-            }
-            return;
-        }
         let was_not_run = is_refusal_of_groups(failed);
         if was_not_run || failed.is_rate_limit_of_store() {
             self.transport.shared.groups.suspension.begin();

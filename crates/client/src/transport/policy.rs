@@ -51,7 +51,7 @@
 //! | `log_poisoned`, `version_too_old` | moves on, and gives up after one such error for each address | the same |
 //! | `rate_limited`, `key_locked` | backs off, and retries at the same address | the same |
 //! | `unsupported`, with a random key | is sent again at once, without the key | gives up |
-//! | `unknown_parameter`, with `first_attempt` | is sent again at once, with a new random key | as for `log_poisoned` |
+//! | `unknown_parameter`, with `first_attempt` | moves on | moves on |
 //! | `condition_failed`, `wrong_type`, `invalid_argument` | fails with that error | the same: it is the stored result |
 //! | any other error | gives up | gives up |
 //!
@@ -63,10 +63,9 @@
 //!   only when that call has succeeded elsewhere.
 //! * **Groups.** Each call retries by itself, in another group or alone. If a whole group fails, its calls retry
 //!   together, and take one token of the budget.
-//! * **Servers without group IDs.** A sharded store refuses an ID with `unsupported`, and version 0.1.5 with
-//!   `unknown_parameter`. That is no failure: the calls are sent again at once, and for 10 s each write in a group gets
-//!   a key of its own. Version 0.1.5 also refuses a whole group that contains a `first_attempt`. Its calls then go
-//!   alone, and the table applies.
+//! * **IDs of groups.** A group gets an ID only if the group before it got a reply with the header `KV-Group-IDs`.
+//!   Otherwise each write gets a key of its own. A write never changes its identity, because a proxy may have sent it
+//!   to another node before it was refused.
 //! * **Gateways.** A 429 from a proxy counts as `rate_limited`, and a 503 as `no_response`. After either, the retry
 //!   takes a token, its backoff is at least the seconds of `Retry-After`, and the calls of a group stay in groups. The
 //!   `Retry-After` of a 503 is ignored if it is over half of the call's remaining time.
@@ -207,8 +206,6 @@ pub(super) struct Decision {
     /// Whether the call gives up its connection permit during the backoff. An ungrouped call usually keeps the permit,
     /// so that a busy store gets fewer requests.
     pub(super) frees_connection: bool,
-    /// The call replaces its `first_attempt` with a new random key.
-    pub(super) replaces_key: bool,
 }
 
 /// What may help after a failed attempt.
@@ -285,10 +282,6 @@ impl Policy {
             self.has_key = false;
             return decision;
         }
-        if failed.is_first_attempt_refused() && !self.is_in_doubt {
-            decision.replaces_key = true;
-            return decision;
-        }
         self.is_in_doubt |= self.start.is_write && failed.error.is_outcome_unknown();
         let remedy = self.remedy(failed);
         let is_of_some_keys = matches!(code, Some(Code::NoLeader | Code::KeyLocked));
@@ -331,7 +324,7 @@ impl Policy {
         match (&failed.error.kind, failed.error.code()) {
             (ErrorKind::Tls | ErrorKind::Protocol, _) => Remedy::OtherAddress,
             (_, Some(Code::LogPoisoned | Code::VersionTooOld)) => Remedy::OtherAddress,
-            _ if failed.is_first_attempt_refused() => Remedy::OtherAddress,
+            _ if failed.is_first_attempt_refused() => Remedy::FailOver,
             (_, Some(Code::NoLeader)) if is_brief && has_waited => Remedy::Nothing,
             (_, Some(Code::DeadlineExceeded)) if is_brief => Remedy::Nothing,
             (ErrorKind::Unreachable, _) => Remedy::FailOver,

@@ -1,5 +1,5 @@
-//! Turns a feature (groups, their IDs, or idempotency keys) off for 10 s after the store has refused it. The client
-//! then tries the feature again, because the store may have been upgraded.
+//! Turns a feature (grouped requests or idempotency keys) off for 10 s after the store has refused it. The client then
+//! tries the feature again, because the store may have been upgraded.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};

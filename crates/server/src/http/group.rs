@@ -21,6 +21,8 @@ use crate::http::request::Request;
 use crate::http::write_headers::refuse_headers_of_one_write;
 use crate::http::{Reply, RequestHandler, kv, problem};
 
+/// The header of a reply that invites the client to give its groups IDs.
+const KV_GROUP_IDS: &str = "kv-group-ids";
 /// Room for the line of a write.
 const TYPICAL_LINE_BYTES: usize = 40;
 
@@ -42,10 +44,6 @@ pub(super) async fn group(
     refuse_headers_of_one_write(&parts.headers)?;
     let (calls, reservation) = frontend.parse_body(body, Form::Batch, parse_calls).await?;
     let id = params.bytes("group_id").map(GroupId::parse).transpose()?;
-    // Refuse only after the body has been read, so that the client can use its connection again.
-    if id.is_some() {
-        service.check_group_id()?;
-    }
     let group = CallGroup {
         id,
         namespace: ns.to_owned(),
@@ -77,6 +75,9 @@ pub(super) async fn group(
     };
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(KV_DURABILITY, HeaderValue::from_static(durability));
+    if service.welcomes_group_ids() {
+        headers.insert(KV_GROUP_IDS, HeaderValue::from_static("welcome"));
+    }
     // nginx would hold the first lines back until the last.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(reply)

@@ -18,11 +18,13 @@ async fn occupy(client: &Client, kind: Kind) -> Permit {
     client.transport.shared.dispatcher.admit(&queue).await
 }
 
-/// A client whose calls all travel in groups.
+/// A client whose calls all travel in groups, and which knows that their IDs are welcome.
 fn busy(builder: Builder) -> Client {
     let client = builder.deadline(TIMEOUT).build().unwrap();
     let dispatcher = &client.transport.shared.dispatcher;
     std::iter::from_fn(|| dispatcher.admit_if_quiet()).for_each(std::mem::forget);
+    let groups = &client.transport.shared.groups;
+    groups.are_ids_welcome.store(true, Ordering::Relaxed);
     client
 }
 
@@ -454,31 +456,23 @@ async fn calls_go_alone_for_a_while_after_a_group_is_refused() {
 }
 
 #[tokio::test]
-async fn writes_get_keys_of_their_own_for_a_while_after_an_id_is_refused() {
-    for code in [Code::Unsupported, Code::UnknownParameter] {
-        let (mut mock, client) = start().await;
-        let calls = ["a", "b"].map(|key| put(&client, key));
-        let refused = mock.next().await;
-        let id = group_id(&refused).unwrap().to_owned();
-        refused.refuse(code).await;
-        let mut keys = BTreeSet::new();
-        while keys.len() < calls.len() {
-            let retry = mock.next().await;
-            assert_eq!(retry.line, "POST /v1/group");
-            keys.extend((0..retry.ops().len()).map(|index| idempotency_key(&retry, index)));
-            retry.answer_all().await;
-        }
-        assert!(keys.iter().all(|key| !key.contains(&id)));
-        for call in calls {
-            call.await.unwrap().unwrap();
-        }
+async fn a_group_has_an_id_only_after_a_reply_that_welcomes_it() {
+    let (mut mock, client) = start().await;
+    let call = put(&client, "a");
+    let line = format!("{}\n", json!({"index": 0, "version": 1}));
+    let first = mock.next().await;
+    first.respond(200, "kv-durability: sync\r\n", &line).await;
+    call.await.unwrap().unwrap();
 
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(10)).await;
-        tokio::time::resume();
-        put(&client, "c");
-        assert_ne!(group_id(&mock.next().await).unwrap(), id);
-    }
+    let call = put(&client, "b");
+    let second = mock.next().await;
+    assert_eq!(group_id(&second), None);
+    assert!(!idempotency_key(&second, 0).is_empty());
+    second.answer_all().await;
+    call.await.unwrap().unwrap();
+
+    put(&client, "c");
+    assert!(group_id(&mock.next().await).is_some());
 }
 
 #[tokio::test]
@@ -497,7 +491,7 @@ async fn a_write_without_a_key_never_travels_under_an_id() {
 }
 
 #[tokio::test]
-async fn a_certain_write_takes_a_new_key_at_an_old_node() {
+async fn a_write_keeps_its_identity_at_an_old_node() {
     let (mut mock, client) = start().await;
     let call = put(&client, "a");
     let first = mock.next().await;
@@ -505,8 +499,7 @@ async fn a_certain_write_takes_a_new_key_at_an_old_node() {
     first.answer_each(|_| error_line(Code::NoLeader)).await;
     refuse_first_attempt(&mut mock, &place).await;
     let last = mock.next().await;
-    assert!(last.line.starts_with("PUT /v1/keys/a?idempotency_key="));
-    assert!(!last.line.contains(&place));
+    assert_eq!(last.line, format!("PUT /v1/keys/a?first_attempt={place}"));
     last.acknowledge().await;
     call.await.unwrap().unwrap();
 }
@@ -523,15 +516,6 @@ async fn a_write_in_doubt_leaves_an_old_node_for_another() {
     assert_eq!(last.line, format!("PUT /v1/keys/a?first_attempt={place}"));
     last.acknowledge().await;
     call.await.unwrap().unwrap();
-}
-
-#[tokio::test]
-async fn a_write_in_doubt_ends_unknown_if_only_old_nodes_answer() {
-    let (mut mock, client) = start().await;
-    let call = put(&client, "a");
-    let place = first_attempt(&mock.next().await, 0);
-    refuse_first_attempt(&mut mock, &place).await;
-    assert!(matches!(error_of(call).await.kind, ErrorKind::Unknown));
 }
 
 #[tokio::test]

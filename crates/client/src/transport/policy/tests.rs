@@ -85,7 +85,6 @@ fn step(policy: &mut Policy, origin: Instant, failed: &Value) -> Value {
         "moves_client": decision.moves_client,
         "takes_token": decision.takes_token,
         "keeps_connection": !decision.frees_connection,
-        "replaces_key": decision.replaces_key,
         "address": policy.address,
         "has_key": policy.has_key,
         "is_in_doubt": policy.is_in_doubt,

@@ -96,6 +96,7 @@ async fn a_group_of_puts_stores_one_result() {
     const PUTS: u64 = 256;
     let store = single_server().await;
     let node = Node(&store, (0, 0));
+    assert!(welcomes_ids(node).await);
     let puts = Vec::from_iter((0..PUTS).map(|number| put(&number.to_string(), "v")));
     let first = group(node, "?group_id=1", &puts).await;
     let second = group(node, "?group_id=2", &puts).await;
@@ -131,11 +132,29 @@ async fn the_result_holds_after_enabling_shards_wherever_it_and_its_keys_move() 
             assert_retries_change_nothing(Node(&store, at), &first).await;
         }
     }
-    let body = json!({ "ops": writes() }).to_string();
     let node = Node(&store, (0, 0));
-    let refused = node.send("POST", "/v1/group?group_id=3", &[], &body).await;
-    assert_eq!(refused.json()["code"], "unsupported");
+    assert!(!welcomes_ids(node).await);
+    let copy = group(node, "?group_id=applied", &writes()).await;
+    assert_eq!(copy[0]["error"]["code"], "outcome_unknown");
     assert_applied_once(node).await;
+}
+
+async fn welcomes_ids(node: Node<'_>) -> bool {
+    let body = json!({ "ops": [{ "op": "get", "key": "a" }] }).to_string();
+    let reply = node.send("POST", "/v1/group", &[], &body).await;
+    reply.header("kv-group-ids").is_some()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_that_names_a_first_attempt_stores_nothing() {
+    let store = single_server().await;
+    let node = Node(&store, (0, 0));
+    let before = group(node, "?group_id=1", &[put("a", "v")]).await;
+    let get = json!({ "op": "get", "key": "a", "if_exists": true });
+    group(node, "", &retries_of("2", vec![get])).await;
+    let after = group(node, "?group_id=3", &[put("a", "v")]).await;
+    let version = |outcomes: &[Value]| outcomes[0]["version"].as_u64().unwrap();
+    assert_eq!(version(&after) - version(&before), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -360,6 +360,16 @@ async fn check_deletes_on_full_disk(node: Node<'_>, fill_disk: &dyn Fn()) {
         assert_eq!((repeat.status, repeat.text()), (first.status, first.text()));
         assert_eq!(node.0.get(node.1, key).await, None);
     }
+    fill_disk();
+    let delete = json!({ "op": "delete", "key": "n" });
+    let mixed = json!({ "ops": [{ "op": "put", "key": "m", "value": "v" }, delete] }).to_string();
+    let group = node.send("POST", "/v1/group?group_id=g", &[], &mixed).await;
+    let outcomes = group.json();
+    assert_eq!(outcomes[0]["error"]["code"], "disk_full");
+    let target = "/v1/keys/n?first_attempt=g-1";
+    let retry = node.send("DELETE", target, &[], "").await;
+    let version = outcomes[1]["version"].to_string();
+    assert_eq!(retry.header("kv-version"), Some(version.as_str()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,7 +26,8 @@
 //!    shards, expires and is replicated like any other, and needs no format of its own.
 //!
 //! With shards, most keys have another owner than that row. Closing it would make their retries depend on a second
-//! shard. So a sharded store [refuses](Service::check_group_id) new IDs, and still closes those from before.
+//! shard. So a sharded store does not [welcome](Service::welcomes_group_ids) IDs. It never refuses one: the client
+//! would have to give the write another identity, while a copy of the request may have been applied.
 
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ use firn_common::BoxFuture;
 use firn_engine::Durability;
 use firn_kv::batch::KvBatch;
 use firn_redis::request::CommandRequest;
-use firn_store::error::{Error, Result};
+use firn_store::error::Result;
 use firn_store::idempotency::{FirstAttempt, GroupId, StoredResult};
 
 use crate::request::batch::plain::{NewResult, PlainWrite, Reported};
@@ -54,16 +55,9 @@ impl ClosedGroup {
 }
 
 impl Service {
-    /// Checks that a new group may have an ID.
-    ///
-    /// # Errors
-    /// The store is sharded.
-    pub fn check_group_id(&self) -> Result<()> {
-        if !self.store().is_sharded() {
-            return Ok(());
-        }
-        let detail = "a sharded store takes no group_id; nothing was done. Give each write its own idempotency_key";
-        Err(Error::new(Code::Unsupported, detail))
+    /// Whether clients should give their groups IDs.
+    pub fn welcomes_group_ids(&self) -> bool {
+        !self.store().is_sharded()
     }
 
     /// Like [`Service::apply_each`], with one result. `call_indexes` has the index in the group of each operation.
@@ -110,7 +104,8 @@ impl Service {
                 may_span_shards: true,
             };
             match self.write_plain(plain).await {
-                Err(error) if error.code == Code::ConditionFailed => {}
+                // A full disk refuses the batch before it checks the condition.
+                Err(error) if matches!(error.code, Code::ConditionFailed | Code::DiskFull) => {}
                 written => return written.map(|_| ClosedGroup(Vec::new())),
             }
             let look_up = CommandRequest {

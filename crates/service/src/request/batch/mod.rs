@@ -80,6 +80,7 @@ impl Service {
             self.precedence().admit_batch(&batch).await;
         }
         if let Some(attempt) = key.and_then(|key| key.first_attempt)
+            && batch.first_write().is_some()
             && let Some(done) = Box::pin(self.result_of(&batch, attempt, durability)).await?
         {
             return Ok(done);

@@ -94,7 +94,8 @@ pub(super) async fn together(part: Part, calls: Calls, durability: Durability) -
             }
         }
         let key = call.idempotency_key;
-        if let Some(attempt) = first_attempt_of(&call).filter(|_| is_allowed) {
+        let may_write = is_allowed && call.op.action.writes();
+        if let Some(attempt) = first_attempt_of(&call).filter(|_| may_write) {
             let calls = after_closing.entry(attempt.group).or_default();
             calls.push((index, call));
         } else if may_share && key.is_none_or(|key| idempotency_keys.insert(key)) {
@@ -123,16 +124,28 @@ pub(super) async fn together(part: Part, calls: Calls, durability: Durability) -
 async fn with_one_row(
     part: Part,
     group: GroupId,
-    calls: Calls,
+    mut calls: Calls,
     mut later: Calls,
     durability: Durability,
 ) -> Progress {
-    let ops: Vec<_> = calls.iter().map(|(_, call)| call.op.clone()).collect();
-    let indexes: Vec<_> = calls.iter().map(|(index, _)| *index).collect();
-    let batch = KvBatch::new(&part.namespace, ops);
-    let written = part.service.apply_group(batch, durability, group, &indexes);
-    let written = written.await;
     let mut progress = Progress::default();
+    let written = loop {
+        let ops: Vec<_> = calls.iter().map(|(_, call)| call.op.clone()).collect();
+        let indexes: Vec<_> = calls.iter().map(|(index, _)| *index).collect();
+        let put_count = ops.iter().filter(|op| op.action.adds_data()).count();
+        let is_mixed = (1..ops.len()).contains(&put_count);
+        let batch = KvBatch::new(&part.namespace, ops);
+        let write = part.service.apply_group(batch, durability, group, &indexes);
+        match write.await {
+            // A full disk takes the row only together with deletes.
+            Err(error) if error.code == Code::DiskFull && is_mixed => {
+                for (index, call) in calls.extract_if(.., |(_, call)| call.op.action.adds_data()) {
+                    progress.finish(index, name_of(&call.op), Err(error.clone()));
+                }
+            }
+            written => break written,
+        }
+    };
     for (position, (index, mut call)) in calls.into_iter().enumerate() {
         let result = match &written {
             Ok(done) => Ok(Answer::written(done.versions[position])),
