@@ -12,7 +12,7 @@ import type { Kind, Lane } from './dispatcher.js';
 import { errorOf, FirnError, OutcomeUnknown } from './errors.js';
 import { Flight, type Plan } from './flight.js';
 import type { Op } from './op.js';
-import { isRetried, leavesDoubt, type Start } from './policy.js';
+import { isFirstAttemptRefused, isRetried, leavesDoubt, type Start } from './policy.js';
 import { newIdempotencyKey } from './random.js';
 import { type Failure, type Key, Retries } from './retry.js';
 import type { Session } from './session.js';
@@ -88,7 +88,7 @@ export class Call {
       for (;;) {
         if (this.transport.signal?.aborted) throw this.unsentError();
         const outcome = await this.attempt();
-        if (outcome.kind !== 'result' && outcome.kind !== 'idRefused') this.key ??= this.waiter?.keyForRetries();
+        if (outcome.kind !== 'result') this.key ??= this.waiter?.keyForRetries();
         switch (outcome.kind) {
           case 'result':
             this.recordSuccess(outcome.address);
@@ -98,8 +98,6 @@ export class Call {
             break;
           case 'alone':
             this.op = undefined;
-            break;
-          case 'idRefused':
             break;
           case 'failure':
             await this.prepareRetry({ error: outcome.error, attempt: outcome.attempt, isOfOneOp: false });
@@ -188,7 +186,7 @@ export class Call {
 
   /** The key is a query parameter: a server that knows no keys refuses that, but would ignore the header. */
   private withKey(request: Request): Message {
-    if (this.needsKey()) this.key = randomKey();
+    if (this.needsKey()) this.key = { name: 'idempotency_key', text: newIdempotencyKey() };
     const { key } = this;
     if (!key) return request;
     const { method, target, headers, body } = request;
@@ -232,17 +230,17 @@ export class Call {
     this.lastError = error;
     this.failures++;
     if (signal?.aborted) throw this.work.isWrite && leavesDoubt(error.code) ? unknown(error) : this.unsentError();
-    if (!isRetried(error.code)) this.session.route.answeredAt = performance.now();
+    const hasFirstAttempt = this.key?.name === 'first_attempt';
+    const isFinal = !isRetried(error.code) && !isFirstAttemptRefused(error.code, hasFirstAttempt);
+    if (isFinal) this.session.route.answeredAt = performance.now();
     // The store's limit counts operations, so groups would only bring more refusals. A gateway's counts requests.
     if (error.problem?.code === 'rate_limited') this.session.dispatcher.suspendGroups();
     if (this.failures === this.work.mostAttempts) throw error;
 
     this.retries ??= this.newRetries(failure.attempt.address);
-    const decision = this.retries.decide(failure, this.deadline.leftMs(), this.key?.name === 'first_attempt');
-    const { action, pauseMs, keepsConnection } = decision;
+    const { action, pauseMs, keepsConnection } = this.retries.decide(failure, this.deadline.leftMs(), hasFirstAttempt);
     if (action === 'fail') throw error;
     if (action === 'unknown') throw unknown(error);
-    if (decision.replacesKey) this.key = randomKey();
     if (!this.hasKey()) this.key = undefined;
     if (pauseMs === 0) return;
     // A call that waits for a snapshot lets those pass that will free one.
@@ -275,10 +273,6 @@ export class Call {
     this.connection = undefined;
     connection?.release();
   }
-}
-
-function randomKey(): Key {
-  return { name: 'idempotency_key', text: newIdempotencyKey() };
 }
 
 function unknown(error: FirnError): OutcomeUnknown {

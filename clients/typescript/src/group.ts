@@ -4,8 +4,9 @@
  * The reply has a line for each operation, in the order in which they finish. A call ends as soon as its line is
  * there. A group is never repeated: a call that fails retries by itself, in another group or alone.
  *
- * A write that has no key yet is identified by the group's random ID and its index, which its retries name as their
- * `first_attempt`. For a while after a server has refused an ID, each write gets an idempotency key instead.
+ * If the reply to the last group had `KV-Group-IDs: welcome`, a write that has no key yet is identified by its group's
+ * random ID and its index, which its retries name as their `first_attempt`. Otherwise it gets an idempotency key. No
+ * refusal gives a write a new identity, since a proxy may have resent a request that was applied.
  *
  * For example, a reply breaks off after the lines of 200 of 256 puts. Those 200 are done. The other 56 are in doubt,
  * as if each had lost its own reply.
@@ -14,18 +15,16 @@
 import { withConsistency } from './consistency.js';
 import { FirnError } from './errors.js';
 import { Flight, type Plan } from './flight.js';
-import { isRetried, UNKNOWN_PARAMETER } from './policy.js';
+import { isRetried } from './policy.js';
 import { uniqueId } from './random.js';
 import type { Key, Route } from './retry.js';
 import type { Session } from './session.js';
-import { hasPassed, startTimer, type TimerId } from './time.js';
+import { startTimer, type TimerId } from './time.js';
 import type { Line, Waiter } from './waiter.js';
 
 const HEADERS = { 'content-type': 'application/json', accept: 'application/x-ndjson' };
 /** In a group, the server neither waits for a reserved key nor returns a large value. Alone, it does. */
 const ONLY_ALONE = ['key_locked', 'value_too_large'];
-/** How a sharded store and an old server refuse a group that has an ID. */
-const ID_REFUSALS = ['unsupported', UNKNOWN_PARAMETER];
 
 /** Sends the group, and settles each of its waiters. `onRefusal` is called if groups do not work at the address. */
 export async function sendGroup(session: Session, plan: Plan, waiters: Waiter[], onRefusal: () => void): Promise<void> {
@@ -42,7 +41,7 @@ export async function sendGroup(session: Session, plan: Plan, waiters: Waiter[],
 /** Identifies the writes that need a key. Returns the ID of their group, if it has one. */
 function identifyWrites(waiters: Waiter[], route: Route): string | undefined {
   if (!waiters.some((waiter) => waiter.needsKey)) return undefined;
-  const hasId = hasPassed(route.idlessUntil);
+  const hasId = route.welcomesGroupIds;
   const keyPrefix: Key = { name: hasId ? 'first_attempt' : 'idempotency_key', text: uniqueId() };
   for (const [index, waiter] of waiters.entries()) {
     if (!waiter.needsKey || !waiter.op) continue;
@@ -54,7 +53,6 @@ function identifyWrites(waiters: Waiter[], route: Route): string | undefined {
 }
 
 class Group {
-  private readonly id: string | undefined;
   private readonly flight: Flight;
   private unsettled: number;
   private timer: TimerId | undefined;
@@ -65,8 +63,8 @@ class Group {
     private readonly waiters: Waiter[],
     private readonly onRefusal: () => void,
   ) {
-    this.id = identifyWrites(waiters, session.route);
-    const target = withConsistency(this.id ? `/v1/group?group_id=${this.id}` : '/v1/group', plan.consistency);
+    const id = identifyWrites(waiters, session.route);
+    const target = withConsistency(id ? `/v1/group?group_id=${id}` : '/v1/group', plan.consistency);
     const body = JSON.stringify({ ops: waiters.map((waiter) => waiter.op) });
     const message = { method: 'POST', target, headers: HEADERS, body };
     const now = performance.now();
@@ -79,20 +77,12 @@ class Group {
 
   /** Throws the error of a request that was refused for good. */
   async finish(): Promise<void> {
-    const { exchange } = this.flight;
     try {
-      await exchange.open();
+      await this.open();
       await this.readLines();
     } catch (error) {
-      if (!(error instanceof FirnError)) throw error;
-      if (isRetried(error.code)) {
-        for (const waiter of this.waiters) this.fail(waiter, error);
-      } else if (this.id && ID_REFUSALS.includes(error.code)) {
-        this.session.route.suspendGroupIds();
-        for (const waiter of this.waiters) waiter.settle({ kind: 'idRefused' });
-      } else {
-        throw error;
-      }
+      if (!(error instanceof FirnError && isRetried(error.code))) throw error;
+      for (const waiter of this.waiters) this.fail(waiter, error);
     } finally {
       clearTimeout(this.timer);
       this.flight.end();
@@ -102,6 +92,19 @@ class Group {
   cancel(waiter: Waiter): void {
     if (this.unsettled === 1) this.flight.cancel();
     else this.fail(waiter, new FirnError('no_response', 'the call was cancelled'));
+  }
+
+  /** Waits for the headers of a successful response, which decide whether the next group has an ID. */
+  private async open(): Promise<void> {
+    const { exchange } = this.flight;
+    const { route } = this.session;
+    try {
+      await exchange.open();
+    } catch (error) {
+      route.welcomesGroupIds = false;
+      throw error;
+    }
+    route.welcomesGroupIds = exchange.header('kv-group-ids') === 'welcome';
   }
 
   /** Reads to the end of the reply, so that the connection can be used again. */

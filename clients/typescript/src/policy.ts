@@ -17,8 +17,6 @@ const ONLY_ELSEWHERE = ['log_poisoned', 'version_too_old'];
 const RETRIED = [...FAIL_OVER, ...WAIT, ...ONLY_ELSEWHERE];
 const ONLY_SOME_KEYS = ['no_leader', 'key_locked'];
 const KEY_REFUSED = 'unsupported';
-/** How an old server refuses `first_attempt`. */
-export const UNKNOWN_PARAMETER = 'unknown_parameter';
 const STORED_RESULTS = ['condition_failed', 'wrong_type', 'invalid_argument'];
 
 const SHORTEST_BACKOFF_MS = 10;
@@ -73,12 +71,15 @@ export interface Decision {
   takesToken: boolean;
   /** A call that goes alone keeps its connection through the pause, so that a busy store gets fewer requests. */
   keepsConnection: boolean;
-  /** The call replaces its `first_attempt` with a new random key. */
-  replacesKey: boolean;
 }
 
 export function isRetried(code: string): boolean {
   return RETRIED.includes(code);
+}
+
+/** Whether the error is that of an old server, which does not know `first_attempt`. */
+export function isFirstAttemptRefused(code: string, hasFirstAttempt: boolean): boolean {
+  return hasFirstAttempt && code === 'unknown_parameter';
 }
 
 /** Whether calls for other keys can succeed meanwhile. */
@@ -120,20 +121,22 @@ export class Policy {
 
   onFailure(failed: FailedAttempt): Decision {
     const { code } = failed;
+    if (isFirstAttemptRefused(code, failed.hasFirstAttempt)) {
+      // An old node cannot serve this write, but another may, or this one after its upgrade.
+      return this.onFailure({ ...failed, code: 'no_leader', isOfOneOp: false });
+    }
     const decision: Decision = {
       action: 'retry',
       pauseMs: 0,
       movesClient: false,
       takesToken: false,
       keepsConnection: true,
-      replacesKey: false,
     };
     if (code === KEY_REFUSED && this.hasKey && this.start.key === 'random' && !this.isInDoubt) {
       this.hasKey = false;
       return decision;
     }
-    if (isFirstAttemptRefused(failed) && !this.isInDoubt) return { ...decision, replacesKey: true };
-    if (!isRetried(code) && !isFirstAttemptRefused(failed)) return this.giveUp(code, decision);
+    if (!isRetried(code)) return this.giveUp(code, decision);
 
     this.isInDoubt ||= this.start.isWrite && leavesDoubt(code);
     this.failingSinceMs ??= failed.nowMs;
@@ -143,7 +146,7 @@ export class Policy {
       decision.movesClient = !(failed.isOfOneOp && concernsOnlySomeKeys(code));
       mustPause = this.moveOn(failed);
     }
-    if (needsOtherAddress(failed) && this.onlyElsewhere >= this.start.addresses) return this.giveUp(code, decision);
+    if (ONLY_ELSEWHERE.includes(code) && this.onlyElsewhere >= this.start.addresses) return this.giveUp(code, decision);
     if (mustPause && this.isMisconfigured(failed, failingMs)) return this.giveUp(code, decision);
 
     const takesToken = addsLoad(failed) && !this.start.isRenewal;
@@ -168,7 +171,7 @@ export class Policy {
     this.moves++;
     if (failed.code === 'unreachable') this.unreachable++;
     if (failed.hasBadCertificate) this.badCertificates++;
-    if (needsOtherAddress(failed)) this.onlyElsewhere++;
+    if (ONLY_ELSEWHERE.includes(failed.code)) this.onlyElsewhere++;
     const endsRound = this.moves % this.start.addresses === 0;
     // A load balancer may choose a frozen node twice, and more patience would use up the lock's TTL.
     if (this.start.isRenewal) return endsRound;
@@ -192,14 +195,6 @@ export class Policy {
     const isCertain = !this.isInDoubt || STORED_RESULTS.includes(code);
     return { ...decision, action: isCertain ? 'fail' : 'unknown' };
   }
-}
-
-function isFirstAttemptRefused({ code, hasFirstAttempt }: FailedAttempt): boolean {
-  return hasFirstAttempt && code === UNKNOWN_PARAMETER;
-}
-
-function needsOtherAddress(failed: FailedAttempt): boolean {
-  return ONLY_ELSEWHERE.includes(failed.code) || isFirstAttemptRefused(failed);
 }
 
 function wasAbandoned({ code, hasTimedOut }: FailedAttempt): boolean {

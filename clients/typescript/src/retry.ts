@@ -9,7 +9,7 @@ import { Stopwatch } from './time.js';
 const MOST_TOKENS = 60;
 const MS_PER_TOKEN = 100;
 const TOKENS_PER_SUCCESS = 0.1;
-/** How long the client does without keys or the IDs of groups after a refusal. The store may be upgraded meanwhile. */
+/** How long the client does without keys after a refusal. The store may be upgraded meanwhile. */
 const FALLBACK_PERIOD_MS = 10_000;
 
 /** What identifies a write. It has the same name in a query and in an operation of a group. */
@@ -45,7 +45,8 @@ export class Route {
   current = 0;
   hasHadReply = false;
   keylessUntil = 0;
-  idlessUntil = 0;
+  /** Whether the reply to the last group has asked for IDs. */
+  welcomesGroupIds = false;
   /** When a call last got a result, or an error that is final. */
   answeredAt = 0;
 
@@ -60,10 +61,6 @@ export class Route {
 
   suspendKeys(): void {
     this.keylessUntil = performance.now() + FALLBACK_PERIOD_MS;
-  }
-
-  suspendGroupIds(): void {
-    this.idlessUntil = performance.now() + FALLBACK_PERIOD_MS;
   }
 }
 

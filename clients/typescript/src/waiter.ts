@@ -34,8 +34,6 @@ export type Outcome =
   | { kind: 'problem'; problem: Problem; attempt: Attempt }
   /** A group has not run the operation, and the call must go alone. That is no failure. */
   | { kind: 'alone' }
-  /** The server has refused the ID of the group, and has run nothing. That is no failure either. */
-  | { kind: 'idRefused' }
   /** The call was cancelled in the queue, or its time has run out there. */
   | { kind: 'unsent' };
 

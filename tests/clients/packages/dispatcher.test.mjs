@@ -26,6 +26,15 @@ function busyStore(context, settings, addresses) {
   return store;
 }
 
+/** Answers a group of gets with the header that asks for IDs. */
+async function inviteIds(store) {
+  track(store.db.get('x'));
+  const group = await store.takeOne();
+  group.welcomesIds = true;
+  group.answerAll(problem('key_not_found'));
+  await settle();
+}
+
 test('four calls go alone, and the others in groups of one kind', async (context) => {
   const store = new ScriptedStore(context);
   times(304, (index) => track(store.db.put(`k${index}`, '1')));
@@ -34,9 +43,7 @@ test('four calls go alone, and the others in groups of one kind', async (context
   assert.deepEqual(sizesOf(requests), ['alone', 'alone', 'alone', 'alone', 256, 3, 44]);
   assert.deepEqual(requests[5].ops[0], { op: 'get', key_b64: '/w==', ns: 'a/b' });
   const writes = [...requests[4].ops, ...requests[6].ops];
-  assert.ok(writes.every((op) => op.idempotency_key === undefined));
-  assert.deepEqual(requests.slice(4).map(({ groupId }) => groupId?.length), [32, undefined, 32]);
-  assert.notEqual(requests[4].groupId, requests[6].groupId);
+  assert.equal(new Set(writes.map((op) => op.idempotency_key)).size, 300);
 });
 
 test('a group has one level of consistency', async (context) => {
@@ -184,6 +191,7 @@ test('a free connection goes to the waiting queues in turn', async (context) => 
 
 test('the calls without a line are retried with first_attempt, and the others are not', async (context) => {
   const store = busyStore(context);
+  await inviteIds(store);
   const calls = putAll(store.db, 'abc');
   const first = await store.takeOne();
   first.line({ index: 1, version: 5 });
@@ -265,6 +273,7 @@ test('a write in doubt does not queue behind a burst', async (context) => {
 
 test('a call for a reserved key goes alone from then on', async (context) => {
   const store = busyStore(context);
+  await inviteIds(store);
   putAll(store.db, 'a');
   const group = await store.takeOne();
   group.answerAll(problem('key_locked'));
@@ -335,6 +344,7 @@ const GATEWAY_REFUSALS = {
 for (const [name, [body, status]] of Object.entries(GATEWAY_REFUSALS)) {
   test(`after a gateway's ${name}, a group waits for Retry-After, and stays a group`, async (context) => {
     const store = busyStore(context);
+    await inviteIds(store);
     const calls = putAll(store.db, 'ab');
     const first = await store.takeOne();
     first.reply(body, status, { 'retry-after': '2' });
@@ -349,27 +359,49 @@ for (const [name, [body, status]] of Object.entries(GATEWAY_REFUSALS)) {
   });
 }
 
-for (const code of ['unsupported', 'unknown_parameter']) {
-  test(`after an ID is refused with ${code}, writes get their own keys for ten seconds`, async (context) => {
-    const store = busyStore(context);
-    const calls = putAll(store.db, 'ab');
-    const refused = await store.takeOne();
-    refused.refuse(code);
-    const group = await store.takeOne();
-    const keys = new Set(group.ops.map((op) => op.idempotency_key));
-    assert.deepEqual([group.isGroup, group.groupId, keys.size], [true, null, 2]);
-    assert.ok([...keys].every((key) => !key.includes(refused.groupId)));
-    group.end();
-    await store.pass(FIRST_PAUSE_MS);
-    const retry = await store.takeOne();
-    assert.deepEqual(retry.ops, group.ops);
-    retry.answerAll();
-    await store.pass(UNGROUPED_PERIOD_MS);
-    assert.deepEqual(calls.map(({ value }) => value), [1, 1]);
-    putAll(store.db, 'c');
-    assert.ok((await store.takeOne()).groupId);
-  });
+/** Whether the next group of writes has an ID. Its reply asks for none. */
+async function hasId(store) {
+  putAll(store.db, 'x');
+  const group = await store.takeOne();
+  group.answerAll();
+  await settle();
+  assert.equal('idempotency_key' in group.ops[0], group.groupId === null);
+  return group.groupId !== null;
 }
+
+test('a group has an ID only if the last reply has asked for one', async (context) => {
+  const store = busyStore(context);
+  assert.equal(await hasId(store), false);
+  await inviteIds(store);
+  assert.equal(await hasId(store), true);
+  assert.equal(await hasId(store), false);
+});
+
+test('a group without a successful reply ends the IDs', async (context) => {
+  const store = busyStore(context);
+  await inviteIds(store);
+  putAll(store.db, 'a');
+  (await store.takeOne()).refuse('no_leader');
+  await settle();
+  assert.equal(await hasId(store), false);
+});
+
+test('a refusal never changes the identity of a write', async (context) => {
+  const store = busyStore(context);
+  await inviteIds(store);
+  const [call] = putAll(store.db, 'a');
+  const first = await store.takeOne();
+  let request = first;
+  for (let refusals = 0; refusals < 3; refusals++) {
+    request.refuse('unknown_parameter');
+    await store.pass(FIRST_PAUSE_MS);
+    request = await store.takeOne();
+    assert.equal(request.url.search, `?first_attempt=${first.groupId}-0`);
+  }
+  request.apply();
+  await settle();
+  assert.equal(call.value, 1);
+});
 
 /** Refuses the retry of a write as version 0.1.5 does: first its group, and then its own request. */
 async function refuseFirstAttempt(store, first) {
@@ -382,21 +414,9 @@ async function refuseFirstAttempt(store, first) {
   alone.refuse('unknown_parameter');
 }
 
-test('a certain write takes a new key at an old node', async (context) => {
-  const store = busyStore(context);
-  const [call] = putAll(store.db, 'a');
-  const first = await store.takeOne();
-  first.answerAll(problem('no_leader'));
-  await refuseFirstAttempt(store, first);
-  const last = await store.takeOne();
-  assert.deepEqual([...last.url.searchParams.keys()], ['idempotency_key']);
-  last.apply();
-  await settle();
-  assert.equal(call.value, 1);
-});
-
 test('a write in doubt leaves an old node for another', async (context) => {
   const store = busyStore(context, {}, TWO_ADDRESSES);
+  await inviteIds(store);
   const [call] = putAll(store.db, 'a');
   const first = await store.takeOne();
   first.end();
@@ -409,13 +429,19 @@ test('a write in doubt leaves an old node for another', async (context) => {
   assert.equal(call.value, 1);
 });
 
-test('a write in doubt ends unknown if only old nodes answer', async (context) => {
-  const store = busyStore(context);
+test('a write in doubt ends unknown if only old nodes answer until its timeout', async (context) => {
+  const store = busyStore(context, { timeoutMs: 100 });
+  await inviteIds(store);
   const [call] = putAll(store.db, 'a');
   const first = await store.takeOne();
   first.end();
   await refuseFirstAttempt(store, first);
   await settle();
+  assert.ok(!call.hasEnded);
+  while (!call.hasEnded) {
+    await store.pass(FIRST_PAUSE_MS);
+    for (const request of await store.take()) request.refuse('unknown_parameter');
+  }
   assert.ok(call.error instanceof OutcomeUnknown);
 });
 

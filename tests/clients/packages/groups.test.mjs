@@ -164,6 +164,8 @@ for (const [number, faults] of FAULTS.entries()) {
     const stalling = (url, init) => (init.method === 'GET' ? new Promise(() => undefined) : fetch(url, init));
     const db = new Client(PROXY, { connections: 1, fetch: stalling }).namespace(name);
     db.withSignal(controller.signal).get('a').catch(() => undefined);
+    // The reply to this group asks for IDs.
+    await assert.rejects(db.put('absent', '', { ifExists: true }), { code: 'condition_failed' });
     await script(faults);
     const put = (index) => db.put(`${index}`, '1', index % 2 === 0 ? {} : { ifAbsent: true });
     const versions = await Promise.all(times(40, put));

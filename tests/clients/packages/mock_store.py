@@ -29,6 +29,8 @@ class Received:
         self.ops = json.loads(body).get("ops", []) if handler.command == "POST" else []
         self.keys = [op.get("key") or base64.b64decode(op.get("key_b64", "")).decode() for op in self.ops]
         self.client_has_closed = threading.Event()
+        # Whether the reply to a group asks for IDs.
+        self.welcomes_ids = False
         self._handler = handler
         self._has_head = False
 
@@ -56,7 +58,8 @@ class Received:
     def send_chunk(self, chunk):
         if not self._has_head:
             self._has_head = True
-            self._write(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n")
+            welcome = b"kv-group-ids: welcome\r\n" if self.welcomes_ids else b""
+            self._write(b"HTTP/1.1 200 OK\r\n%btransfer-encoding: chunked\r\n\r\n" % welcome)
         self._write(b"%x\r\n%s\r\n" % (len(chunk), chunk))
 
     def end(self):

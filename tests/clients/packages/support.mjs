@@ -46,6 +46,8 @@ function abortAfter(ms) {
 
 /** A request that waits for the test to reply. */
 class Request {
+  /** Whether the reply to a group asks for IDs. */
+  welcomesIds = false;
   #respond;
   #stream;
 
@@ -84,7 +86,9 @@ class Request {
   write(text) {
     if (!this.#stream) {
       const body = new ReadableStream({ start: (stream) => (this.#stream = stream) });
-      this.#respond(new Response(body, { headers: { 'content-type': 'application/x-ndjson' } }));
+      const headers = { 'content-type': 'application/x-ndjson' };
+      if (this.welcomesIds) headers['kv-group-ids'] = 'welcome';
+      this.#respond(new Response(body, { headers }));
     }
     this.#stream.enqueue(new TextEncoder().encode(text));
   }

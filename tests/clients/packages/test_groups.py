@@ -155,8 +155,7 @@ class Gathering(MockCase):
         self.assertCountEqual([request.keys for request in requests if not request.is_group], [*map(list, "abcd")])
         gets, writes = sorted((request.ops for request in requests if request.is_group), key=len)
         self.assertEqual([op["key"] for op in writes], list("efh"))
-        self.assertFalse(any("idempotency_key" in op for op in writes))
-        self.assertEqual([request.ops for request in requests if request.group_id], [writes])
+        self.assertEqual(len({op["idempotency_key"] for op in writes}), 3)
         self.assertEqual([(op["op"], op.get("ns")) for op in gets], [("get", None), ("get", "a/b")])
 
     async def test_a_group_is_bounded(self):
@@ -222,6 +221,7 @@ class Independence(MockCase):
 
     async def test_only_the_calls_without_a_line_are_repeated(self):
         for ending in ["cut", "end"]:
+            await self.invite_ids()
             calls = self.puts("abc")
             first = await self.store.next()
             first.send_lines({"index": 1, "version": 7})
@@ -298,6 +298,7 @@ class Independence(MockCase):
             self.assertGreater(int((await self.store.next()).headers["kv-timeout"]), 10_000)
 
     async def test_a_reserved_key_goes_alone_and_names_its_first_attempt(self):
+        await self.invite_ids()
         (call,) = self.puts("a")
         group = await self.store.next()
         group.send_lines({"index": 0, "error": problem("key_locked")})
@@ -345,23 +346,51 @@ class Independence(MockCase):
             self.puts("d")
             self.assertTrue((await self.store.next()).is_group)
 
-    async def test_writes_get_their_own_keys_for_a_while_after_an_id_is_refused(self):
-        for code in ["unsupported", "unknown_parameter"]:
-            db = await self.connect()
-            calls = self.puts("ab", db)
-            refused = await self.store.next()
-            refused.refuse(code)
-            keys = set()
-            while len(keys) < len(calls):
-                group = await self.store.next()
-                self.assertEqual(group.path, "/v1/group")
-                keys |= {op["idempotency_key"] for op in group.ops}
-                group.succeed()
-            await asyncio.gather(*calls)
-            self.assertFalse(any(refused.group_id in key for key in keys))
-            with later(11):
-                self.puts("c", db)
-                self.assertNotIn((await self.store.next()).group_id, [None, refused.group_id])
+    async def invite_ids(self, db=None):
+        (call,) = self.puts("x", db)
+        group = await self.store.next()
+        group.welcomes_ids = True
+        group.succeed()
+        await call
+
+    async def has_id(self):
+        """Whether the next group of writes has an ID. Its reply asks for none."""
+        (call,) = self.puts("x")
+        group = await self.store.next()
+        group.succeed()
+        await call
+        self.assertEqual("idempotency_key" in group.ops[0], group.group_id is None)
+        return group.group_id is not None
+
+    async def test_a_group_has_an_id_only_if_the_last_reply_has_asked_for_one(self):
+        self.assertFalse(await self.has_id())
+        await self.invite_ids()
+        self.assertTrue(await self.has_id())
+        self.assertFalse(await self.has_id())
+
+    async def test_a_group_without_a_successful_reply_ends_the_ids(self):
+        for fail in [lambda group: group.cut(), lambda group: group.refuse("no_leader")]:
+            await self.invite_ids()
+            (call,) = self.puts("a")
+            first = await self.store.next()
+            fail(first)
+            retry = await self.store.next()
+            self.assertEqual(retry.ops, [retry_of(first, 0)])
+            self.assertFalse(await self.has_id())
+            retry.succeed()
+            await call
+
+    async def test_a_refusal_never_changes_the_identity_of_a_write(self):
+        await self.invite_ids()
+        (call,) = self.puts("a")
+        first = await self.store.next()
+        request = first
+        for _ in range(3):
+            request.refuse("unknown_parameter")
+            request = await self.store.next()
+            self.assertEqual(request.path, f"/v1/ns/default/batch?first_attempt={first.group_id}-0")
+        request.succeed()
+        self.assertEqual(await call, 1)
 
     async def refuse_first_attempt(self, store, first):
         """Refuses the retry of a write as version 0.1.5 does: first its group, and then its own request."""
@@ -372,26 +401,11 @@ class Independence(MockCase):
         self.assertEqual(alone.path, f"/v1/ns/default/batch?first_attempt={first.group_id}-0")
         alone.refuse("unknown_parameter")
 
-    async def test_a_certain_write_takes_a_new_key_at_an_old_node(self):
-        (call,) = self.puts("a")
-        first = await self.store.next()
-        first.send_lines({"index": 0, "error": problem("no_leader")})
-        await self.refuse_first_attempt(self.store, first)
-        last = await self.store.next()
-        self.assertRegex(last.path, r"/batch\?idempotency_key=[0-9a-f]{32}$")
-        last.succeed()
-        self.assertEqual(await call, 1)
-
-    async def test_a_write_that_has_never_failed_takes_a_new_key_at_an_old_node(self):
-        (call,) = self.puts("a")
-        (await self.store.next()).refuse("route_not_found")
-        (await self.store.next()).refuse("unknown_parameter")
-        (await self.store.next()).succeed()
-        self.assertEqual(await call, 1)
-
     async def test_a_write_in_doubt_leaves_an_old_node_for_another(self):
         old = self.enterContext(MockStore())
-        (call,) = self.puts("a", await self.connect([self.store.address, old.address]))
+        db = await self.connect([self.store.address, old.address])
+        await self.invite_ids(db)
+        (call,) = self.puts("a", db)
         first = await self.store.next()
         first.cut()
         await self.refuse_first_attempt(old, first)
@@ -399,13 +413,6 @@ class Independence(MockCase):
         self.assertEqual(last.path, f"/v1/ns/default/batch?first_attempt={first.group_id}-0")
         last.succeed()
         self.assertEqual(await call, 1)
-
-    async def test_a_write_in_doubt_ends_unknown_if_only_old_nodes_answer(self):
-        (call,) = self.puts("a")
-        first = await self.store.next()
-        first.cut()
-        await self.refuse_first_attempt(self.store, first)
-        self.assertEqual(await code_of(call), "outcome_unknown")
 
     async def test_a_write_stays_in_doubt_through_the_fallback(self):
         (call,) = self.puts("a")
@@ -420,6 +427,7 @@ class Independence(MockCase):
         self.assertFalse((await self.store.next()).is_group)
 
     async def test_a_group_that_a_gateway_limits_is_sent_again_as_a_group(self):
+        await self.invite_ids()
         calls = self.puts("ab")
         first = await self.store.next()
         first.refuse_as_gateway(429, retry_after=0)

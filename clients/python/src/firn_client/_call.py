@@ -78,14 +78,14 @@ class Call:
                 if not isinstance(self._subject, Request) and (queue := self._queue_to_join()):
                     member = self._member(self._subject)
                     outcome = await self._send_in_group(member, self._subject, queue)
-                    if member.needs_key and not isinstance(outcome, dict) and outcome is not NotRun.ID_REFUSED:
+                    if member.needs_key and not isinstance(outcome, dict):
                         self._key = member.key_for_retries()
                 else:
                     outcome = await self._send_alone()
                 if isinstance(outcome, Failure):
                     await self._prepare_retry(outcome)
                 elif isinstance(outcome, NotRun):
-                    self._prepare_to_send_again(outcome)
+                    self._prepare_to_go_alone(outcome)
                 else:
                     if self._retries:
                         self._learn_from_success(self._retries.policy)
@@ -211,8 +211,6 @@ class Call:
         is_last = self._retries.failures >= self._limits.most_attempts and not self._is_in_doubt()
         if decision.action == "fail" or is_last:
             raise error
-        if decision.replaces_key:
-            self._key = Key("idempotency_key", random_key())
         if self._is_write and not self._retries.policy.has_key:
             self._key = None
             self._is_repeatable = False
@@ -237,11 +235,11 @@ class Call:
         if self._key_kind == "random" and not policy.has_key:
             route.suspend_keys()
 
-    def _prepare_to_send_again(self, outcome: NotRun) -> None:
+    def _prepare_to_go_alone(self, outcome: NotRun) -> None:
         """Raises the call's error if it has no time for that."""
         if outcome is NotRun.OUT_OF_TIME:
             self._give_up_waiting()
-        if outcome is NotRun.GO_ALONE and not isinstance(self._subject, Request):
+        if not isinstance(self._subject, Request):
             self._subject = self._subject.alone()
         self._deadline.queue_again()
 

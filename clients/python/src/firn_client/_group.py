@@ -8,8 +8,9 @@ The calls stay independent. The reply has one line for each, in the order in whi
 repeated: each call retries by itself, in another group or alone. For example, if the reply to three puts breaks off
 after one line, one put is done, and two are in doubt.
 
-A write that has no key yet is identified by the group's random ID and its index, which its retries name as their
-`first_attempt`. For a while after a server has refused an ID, each write gets an idempotency key instead.
+If the reply to the last group had `KV-Group-IDs: welcome`, a write that has no key yet is identified by its group's
+random ID and its index, which its retries name as their `first_attempt`. Otherwise it gets an idempotency key. No
+refusal gives a write a new identity, since a proxy may have resent a request that was applied.
 
 Invariants:
 
@@ -26,7 +27,7 @@ from ._deadline import Deadline
 from ._dispatcher import Dispatcher, Queue
 from ._errors import FirnError, copy_of, error_of
 from ._http import Connection, no_response, post
-from ._policy import RETRIED, UNKNOWN_PARAMETER
+from ._policy import RETRIED
 from ._retry import Attempt, Failure, Key, random_key
 from ._wakeups import Wakeup
 from ._wire import Plan, Wire
@@ -36,8 +37,6 @@ _MOST_OPS = 256
 _FULL_BYTES = 64 * 1024
 # The server has not run such an operation, because it would have held up its group.
 _NEEDS_OWN_REQUEST = {"key_locked", "value_too_large"}
-# How a sharded store and an old server refuse a group that has an ID.
-_ID_REFUSALS = {"unsupported", UNKNOWN_PARAMETER}
 
 
 class NotRun(enum.Enum):
@@ -45,7 +44,6 @@ class NotRun(enum.Enum):
 
     GO_ALONE = enum.auto()
     OUT_OF_TIME = enum.auto()
-    ID_REFUSED = enum.auto()
 
 
 # A line of the reply.
@@ -92,6 +90,8 @@ class Group:
         self._plan = plan
         self._target = target
         self._id: str | None = None
+        # Whether the headers of a successful response have arrived.
+        self._has_reply = False
         self._bytes = 0
         self._members: list[Member] = []
         # The members that were sent and have no line yet, by their index in the request.
@@ -142,11 +142,10 @@ class Group:
         try:
             await self._send()
         except FirnError as error:
+            if not self._has_reply:
+                route.welcomes_group_ids = False
             if error.code in RETRIED:
                 self._fail(error)
-            elif self._id and error.code in _ID_REFUSALS:
-                route.suspend_group_ids()
-                self._dismiss(NotRun.ID_REFUSED)
             else:
                 # No operation was run. A proxy may not know the route.
                 route.suspend_groups()
@@ -180,6 +179,8 @@ class Group:
             if response.status != HTTPStatus.OK:
                 await connection.finish(exchange.silence)
                 return
+            self._has_reply = True
+            wire.route.welcomes_group_ids = response.headers.get(b"kv-group-ids", b"").strip() == b"welcome"
             rest = self._deliver(connection, response.take_body())
             while not response.is_complete:
                 await connection.receive(exchange.silence)
@@ -210,7 +211,7 @@ class Group:
         """Draws once for all writes, since that costs a system call. The prefix is the group's ID, if it has one."""
         if not any(member.needs_key for member in self._members):
             return None
-        if time.monotonic() < self._wire.route.idless_until:
+        if not self._wire.route.welcomes_group_ids:
             return Key("idempotency_key", random_key())
         self._id = random_key()
         return Key("first_attempt", self._id)
@@ -246,10 +247,10 @@ class Group:
                 member.settle(Failure(copy_of(error), self._attempt))
         self._unanswered.clear()
 
-    def _dismiss(self, outcome: NotRun = NotRun.GO_ALONE) -> None:
+    def _dismiss(self) -> None:
         for member in self._members:
             if member.outcome is None:
-                member.settle(outcome)
+                member.settle(NotRun.GO_ALONE)
         self._unanswered.clear()
 
     def _time_left(self) -> float:

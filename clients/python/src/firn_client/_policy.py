@@ -8,7 +8,7 @@ ends with its stored result or with an unknown outcome. For example, the first a
 and the second gets `permission_denied`. Reporting that error would say that nothing was written.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 _IN_DOUBT = {"no_response", "outcome_unknown", "deadline_exceeded"}
@@ -75,9 +75,6 @@ class FailedAttempt:
     def is_first_attempt_refused(self) -> bool:
         return self.has_first_attempt and self.code == UNKNOWN_PARAMETER
 
-    def needs_other_address(self) -> bool:
-        return self.code in _ONLY_ELSEWHERE or self.is_first_attempt_refused()
-
     def was_abandoned(self) -> bool:
         return self.code == "no_response" and self.has_timed_out
 
@@ -97,8 +94,6 @@ class Decision:
     takes_token: bool = False
     # A call that goes alone keeps its connection through the pause, so that a busy store gets fewer requests.
     keeps_connection: bool = True
-    # The call replaces its `first_attempt` with a new random key.
-    replaces_key: bool = False
 
 
 def is_final(code: str) -> bool:
@@ -131,13 +126,14 @@ class Policy:
         self._round_has_timed_out = False
 
     def on_failure(self, failed: FailedAttempt) -> Decision:
+        if failed.is_first_attempt_refused():
+            # An old node cannot serve this write, but another may, or this one after its upgrade.
+            failed = replace(failed, code="no_leader", is_of_one_op=False)
         code = failed.code
         if code == _KEY_REFUSED and self.has_key and self._start.key == "random" and not self.is_in_doubt:
             self.has_key = False
             return Decision("retry")
-        if failed.is_first_attempt_refused() and not self.is_in_doubt:
-            return Decision("retry", replaces_key=True)
-        if code not in RETRIED and not failed.is_first_attempt_refused():
+        if code not in RETRIED:
             return self._give_up(code, moves_client=False)
 
         if self._start.is_write and code in _IN_DOUBT:
@@ -150,7 +146,7 @@ class Policy:
         if code not in _WAIT:
             moves_client = not (failed.is_of_one_op and code in ONLY_SOME_KEYS)
             must_pause = self._move_on(failed)
-        if failed.needs_other_address() and self._only_elsewhere >= self._start.addresses:
+        if code in _ONLY_ELSEWHERE and self._only_elsewhere >= self._start.addresses:
             return self._give_up(code, moves_client)
         if must_pause and self._is_misconfigured(failed, failing_for):
             return self._give_up(code, moves_client)
@@ -180,7 +176,7 @@ class Policy:
             self._unreachable += 1
         if failed.has_bad_certificate:
             self._bad_certificates += 1
-        if failed.needs_other_address():
+        if failed.code in _ONLY_ELSEWHERE:
             self._only_elsewhere += 1
         ends_round = self._moves % self._start.addresses == 0
         # A load balancer may choose a frozen node twice, and more patience would use up the lock's TTL.

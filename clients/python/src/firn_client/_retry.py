@@ -17,7 +17,7 @@ _KEY_BYTES = 16
 _MOST_TOKENS = 60.0
 _TOKENS_PER_SECOND = 10.0
 _TOKENS_PER_SUCCESS = 0.1
-# How long the client does without keys, groups or their IDs after a refusal. The store may be upgraded meanwhile.
+# How long the client does without idempotency keys or groups after a refusal. The store may be upgraded meanwhile.
 _FALLBACK_PERIOD = 10.0
 
 # Only the code of an error is logged, since its message may contain a key.
@@ -68,7 +68,8 @@ class Route:
         self.has_had_reply = False
         self.keyless_until = 0.0
         self.groupless_until = 0.0
-        self.idless_until = 0.0
+        # Whether the reply to the last group has asked for IDs.
+        self.welcomes_group_ids = False
         # When a call last got a result, or an error that is final.
         self.answered_at = 0.0
 
@@ -88,9 +89,6 @@ class Route:
 
     def suspend_groups(self) -> None:
         self.groupless_until = time.monotonic() + _FALLBACK_PERIOD
-
-    def suspend_group_ids(self) -> None:
-        self.idless_until = time.monotonic() + _FALLBACK_PERIOD
 
 
 class Attempt:
@@ -140,7 +138,7 @@ class Retries:
         if failed.code == "rate_limited" and not failed.is_gateway_refusal:
             # The store's limit counts operations, so groups would only be refused faster. A gateway's counts requests.
             route.suspend_groups()
-        if failed.code not in RETRIED:
+        if failed.code not in RETRIED and not failed.is_first_attempt_refused():
             route.answered_at = failed.now
         return decision
 
