@@ -23,9 +23,13 @@ fn busy(builder: Builder) -> Client {
     let client = builder.deadline(TIMEOUT).build().unwrap();
     let dispatcher = &client.transport.shared.dispatcher;
     std::iter::from_fn(|| dispatcher.admit_if_quiet()).for_each(std::mem::forget);
+    welcome_ids(&client);
+    client
+}
+
+fn welcome_ids(client: &Client) {
     let groups = &client.transport.shared.groups;
     groups.are_ids_welcome.store(true, Ordering::Relaxed);
-    client
 }
 
 async fn start() -> (Mock, Client) {
@@ -305,6 +309,7 @@ async fn a_write_knows_its_index_behind_a_call_that_was_not_sent() {
         .connections(1)
         .build()
         .unwrap();
+    welcome_ids(&client);
     let permit = occupy(&client, Kind::Write).await;
     let cancelled = put(&client, "cancelled");
     let kept = put(&client, "kept");
