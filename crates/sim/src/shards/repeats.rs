@@ -132,7 +132,8 @@ impl Write {
 
     async fn send_in_groups(&self, client: &mut Client) -> Result<Answer> {
         let mut calls = self.calls();
-        let id = Some(self.group).filter(|_| self.kind == Kind::Grouped && client.rng.one_in(2));
+        let is_first_attempt = self.kind == Kind::Grouped && client.rng.one_in(2);
+        let id = is_first_attempt.then_some(self.group);
         let mut group_size = 1 + client.rng.index(calls.len());
         if id.is_some() {
             group_size = calls.len();
