@@ -9,7 +9,7 @@ fn core() -> Core {
 #[test]
 fn every_kind_of_call_is_served() {
     let kinds = [
-        1..=7,
+        1..=8,
         10..=19,
         20..=25,
         30..=45,
