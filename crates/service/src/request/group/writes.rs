@@ -111,8 +111,8 @@ pub(super) async fn together(part: Part, calls: Calls, durability: Durability) -
         let part = part.clone();
         progress.then(with_one_row(part, group, with_group_row, later, durability));
     }
-    for (group, calls) in after_closing {
-        progress.then(close_first(part.clone(), group, calls, durability));
+    if !after_closing.is_empty() {
+        progress.then(close_in_turn(part.clone(), after_closing, durability));
     }
     if !with_own_rows.is_empty() {
         progress.then(in_one_batch(part, with_own_rows, durability));
@@ -170,6 +170,24 @@ fn used_before() -> Error {
     let detail = "this group_id was used before, so this request has not applied the write. To repeat a write, send \
                   it with first_attempt. Give each new group a new ID";
     Error::new(Code::OutcomeUnknown, detail)
+}
+
+/// Closes one group after the other. Each call may name another, and nothing counts the memory of these steps.
+fn close_in_turn(
+    part: Part,
+    mut groups: BTreeMap<GroupId, Calls>,
+    durability: Durability,
+) -> BoxFuture<'static, Progress> {
+    Box::pin(async move {
+        let Some((group, calls)) = groups.pop_first() else {
+            return Progress::default();
+        };
+        let mut progress = close_first(part.clone(), group, calls, durability).await;
+        if !groups.is_empty() {
+            progress.then(close_in_turn(part, groups, durability));
+        }
+        progress
+    })
 }
 
 /// Closes the group of the calls' first attempts. Answers those that it has applied, and applies the others.
