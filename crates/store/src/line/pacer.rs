@@ -6,9 +6,8 @@
 //!
 //! **The rule.** To *start* a connection is to hand it to an event loop. Normally connections start at once. For 3 s
 //! after a client has left without its reply, the event loops get only a few at a time (*backpressure*). Beyond those,
-//! starts are 8 times their average cost apart, so that new connections still get a share of the time. If twice as
-//! many wait for the loops, starts are twice as far apart. The others wait in the acceptor, where it costs little if
-//! their clients give up too.
+//! starts are 8 times their average cost apart, so that new connections still get a share of the time. The others wait
+//! in the acceptor, where it costs little if their clients give up too.
 
 use std::time::Duration;
 
@@ -55,12 +54,12 @@ impl Pacer {
 
     /// The minimum time between two starts.
     fn gap(&self, now: Instant) -> Duration {
-        let excess = self.starting / (MAX_STARTING_PER_CPU * self.cpus);
-        let are_loops_behind = excess > 0 || self.cost * self.starting >= MAX_STARTING_TIME;
+        let are_loops_behind = self.starting >= MAX_STARTING_PER_CPU * self.cpus
+            || self.cost * self.starting >= MAX_STARTING_TIME;
         if now >= self.leaving_until || !are_loops_behind {
             return Duration::ZERO;
         }
-        self.cost * START_SHARE_DIVISOR * excess.max(1)
+        self.cost * START_SHARE_DIVISOR
     }
 
     /// The time until the next connection may start.
