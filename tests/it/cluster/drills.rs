@@ -587,10 +587,15 @@ mod compat {
     #[ignore = "needs earlier releases: cargo xtask compat"]
     fn a_node_of_the_previous_release_gets_the_versions_of_a_recovery() {
         let test_dir = TestDir::new();
-        let mut survivor = start(&test_dir, "survivor", &["--init-cluster"]);
+        let mut survivor = Node::new(&test_dir, "survivor");
+        survivor.build = Some(Release::Previous.binary());
+        survivor.flags(&["--init-cluster"]);
+        survivor.start();
+        survivor.wait_until_ready();
         survivor.put("a", b"1");
         survivor.kill();
         firn(&test_dir, "cluster recover --data-dir survivor --yes").ok();
+        survivor.build = None;
         survivor.start();
         let mut old = Node::new(&test_dir, "old");
         old.build = Some(Release::Previous.binary());

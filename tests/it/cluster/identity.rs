@@ -144,7 +144,7 @@ fn a_node_that_has_heard_of_a_cluster_bootstraps_none_after_a_restart() {
     let mut node = Node::new(&test_dir, "n2");
     let learner = format!(r#"{{"peer":"{}"}}"#, node.peer);
     let mut connection = firn_testkit::http::Connection::open(&first.http).unwrap();
-    let newest = "firn-level: 9\r\n";
+    let newest = "firn-level: 10\r\n";
     let admitted =
         connection.request_with("POST", "/v1/cluster/members", newest, learner.as_bytes());
     assert_eq!(admitted.unwrap().status, 201);

@@ -54,12 +54,12 @@ fn expect_startup_failure(build: &Path, dir: &Path, flags: &[&str]) -> ProcessOu
 /// Raises the format version through a follower, and waits until every node has it.
 fn raise(cluster: &Cluster) {
     let raised = upgrade(cluster, (cluster.leader() + 1) % 3);
-    assert!(raised.stderr.contains("format version 9"), "{raised:?}");
+    assert!(raised.stderr.contains("format version 10"), "{raised:?}");
     raised.ok();
     upgrade(cluster, 0).ok();
     for at in 0..3 {
         let started_at = Instant::now();
-        while cluster.cluster_status(at).unwrap()["level"] != 9 {
+        while cluster.cluster_status(at).unwrap()["level"] != 10 {
             assert!(
                 started_at.elapsed() < TIMEOUT,
                 "node {at} keeps the old format version"
@@ -116,7 +116,7 @@ fn a_cluster_is_raised_when_all_nodes_support_the_next_version() {
     raise(&cluster);
     cluster.stop(2);
     cluster.start(2, &[]);
-    assert_eq!(cluster.cluster_status(2).unwrap()["level"], 9);
+    assert_eq!(cluster.cluster_status(2).unwrap()["level"], 10);
     put_and_get(&cluster, "b");
 }
 
@@ -151,7 +151,7 @@ fn only_a_new_cluster_is_raised_automatically() {
     existing.transfer_lead_to(0);
     let mut new = Cluster::on_loopback();
     new.start(0, &["--init-cluster"]);
-    assert_eq!(new.cluster_status(0).unwrap()["level"], 9);
+    assert_eq!(new.cluster_status(0).unwrap()["level"], 10);
     assert_eq!(existing.cluster_status(0).unwrap()["level"], 1);
 }
 
@@ -174,7 +174,7 @@ fn a_database_that_becomes_a_cluster_gets_the_newest_format_version() {
     let mut connection = Connection::open(&server.address).unwrap();
     let status = connection.request("GET", "/v1/cluster", b"").unwrap();
     let status: serde_json::Value = serde_json::from_slice(&status.body).unwrap();
-    assert_eq!(status["level"], 9, "{status}");
+    assert_eq!(status["level"], 10, "{status}");
     assert_eq!(
         connection.request("GET", "/v1/keys/k", b"").unwrap().body,
         b"v"
@@ -206,6 +206,7 @@ mod compat {
             (Release::Fifth, 8),
             (Release::Sixth, 9),
             (Release::Seventh, 9),
+            (Release::Previous, 9),
         ] {
             let mut cluster = cluster_of(release);
             let before = cluster.cluster_status(0).unwrap()["level"]
@@ -353,7 +354,7 @@ mod compat {
         cluster.stop(1);
         let peer = cluster.nodes[1].peer.clone();
         let output = expect_startup_failure(&old, &cluster.dir(1), &["--peer-addr", &peer]);
-        assert!(output.stderr.contains("format version 9"), "{output:?}");
+        assert!(output.stderr.contains("format version 10"), "{output:?}");
     }
 
     #[test]

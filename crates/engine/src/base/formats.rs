@@ -20,11 +20,12 @@
 //! | 7 | paged Redis collections; deltas in rank indexes |
 //! | 8 | JSON documents |
 //! | 9 | IDs of writes in the replicated log, and their receipts in a node's manifest |
+//! | 10 | requests that every node of a cluster must understand; nothing new is stored |
 
 /// The format version of a database that does not record one.
 pub const OLDEST: u16 = 1;
 /// The newest format version that this build supports.
-pub const NEWEST: u16 = 9;
+pub const NEWEST: u16 = 10;
 /// The format version that introduced typed values.
 pub const TYPED: u16 = 3;
 /// The format version that introduced rank indexes and counters in collections, which older builds would not update,
@@ -47,6 +48,8 @@ pub const RECEIPTS: u16 = 9;
 /// The format version that introduced the generation-based layout of secondary indexes. A cluster also requires it to
 /// store JSON documents with an outline.
 pub const GENERATIONS: u16 = 9;
+/// The format version from which every node can answer the retry of a write that shares its group's result.
+pub const GROUP_RESULTS: u16 = 10;
 
 /// Returns an error message if this build does not support format version `level`.
 pub fn unknown(level: u16) -> Option<String> {

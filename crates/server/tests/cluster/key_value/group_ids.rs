@@ -109,7 +109,9 @@ async fn a_group_of_puts_stores_one_result() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_result_survives_a_failover() {
     let mut store = Store::three_nodes().await;
+    assert!(!welcomes_ids(Node(&store, store.leader(0).await)).await);
     store.upgrade(0).await;
+    assert!(welcomes_ids(Node(&store, store.leader(0).await)).await);
     let first = write_all(Node(&store, store.follower(0).await)).await;
     let leader = store.leader(0).await;
     store.stop_node(leader).await;
@@ -174,4 +176,24 @@ async fn a_bad_first_attempt_writes_nothing() {
         reply.problem(400, "invalid_argument");
     }
     assert_eq!(node.entry("a").await, Value::Null);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_of_many_groups_close_them_in_turn() {
+    let store = single_server().await;
+    let node = Node(&store, (0, 0));
+    let retry = |number: u32| {
+        let mut op = put(&number.to_string(), "v");
+        op["first_attempt"] = format!("group{number}-0").into();
+        op
+    };
+    let retries = Vec::from_iter((0..256).map(retry));
+    let first = group(node, "", &retries).await;
+    let versions = first.iter().map(|outcome| outcome["version"].as_u64());
+    let mut versions: Vec<u64> = versions.map(Option::unwrap).collect();
+    versions.sort_unstable();
+    // A put and its result take two versions. Closing takes two more, and lies between the puts.
+    let (lowest, highest) = (versions[0], versions[255]);
+    assert!(highest - lowest > 3 * 256, "{versions:?}");
+    assert_eq!(group(node, "", &retries).await, first);
 }

@@ -370,6 +370,13 @@ async fn check_deletes_on_full_disk(node: Node<'_>, fill_disk: &dyn Fn()) {
     let retry = node.send("DELETE", target, &[], "").await;
     let version = outcomes[1]["version"].to_string();
     assert_eq!(retry.header("kv-version"), Some(version.as_str()));
+
+    fill_disk();
+    let target = "/v1/keys/n?first_attempt=lost-0";
+    let first = node.send("DELETE", target, &[], "").await;
+    assert_eq!(first.status, 204, "{}", first.text());
+    let repeat = node.send("DELETE", target, &[], "").await;
+    assert_eq!(repeat.header("kv-version"), first.header("kv-version"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

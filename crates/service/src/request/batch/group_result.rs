@@ -36,6 +36,7 @@ use firn_common::BoxFuture;
 use firn_engine::Durability;
 use firn_kv::batch::KvBatch;
 use firn_redis::request::CommandRequest;
+use firn_replica::formats;
 use firn_store::error::Result;
 use firn_store::idempotency::{FirstAttempt, GroupId, StoredResult};
 
@@ -55,9 +56,11 @@ impl ClosedGroup {
 }
 
 impl Service {
-    /// Whether clients should give their groups IDs.
+    /// Whether clients should give their groups IDs. A retry may reach any node, so all must be able to answer it.
     pub fn welcomes_group_ids(&self) -> bool {
-        !self.store().is_sharded()
+        let store = self.store();
+        let is_too_old = store.is_node() && store.engine().format_level() < formats::GROUP_RESULTS;
+        !store.is_sharded() && !is_too_old
     }
 
     /// Like [`Service::apply_each`], with one result. `call_indexes` has the index in the group of each operation.
@@ -77,7 +80,7 @@ impl Service {
             ops_of_calls[call] = Some(op);
         }
         let mut plain = self.blind_write(batch, durability).await?;
-        let row = self.group_row(&plain.batch.namespace, group, ops_of_calls);
+        let row = self.group_row(&plain.batch.namespace, group, Reported::Calls(ops_of_calls));
         plain.results.push(row.await?);
         plain.may_span_shards = false;
         self.write_plain_with_events(plain, self.redis().notify_flags())
@@ -94,7 +97,7 @@ impl Service {
         Box::pin(async move {
             let durability = self.store().effective_durability(durability);
             let batch = KvBatch::new(namespace, Vec::new());
-            let row = self.group_row(namespace, group, Vec::new()).await?;
+            let row = self.group_row(namespace, group, Reported::Nothing).await?;
             let slot = Arc::clone(&row.slot);
             let plain = PlainWrite {
                 batch: Arc::clone(&batch),
@@ -104,7 +107,7 @@ impl Service {
                 may_span_shards: true,
             };
             match self.write_plain(plain).await {
-                // A full disk refuses the batch before it checks the condition.
+                // A disk that is too full for deletes refuses the batch before it checks the condition.
                 Err(error) if matches!(error.code, Code::ConditionFailed | Code::DiskFull) => {}
                 written => return written.map(|_| ClosedGroup(Vec::new())),
             }
@@ -122,13 +125,13 @@ impl Service {
         &self,
         namespace: &str,
         group: GroupId,
-        ops_of_calls: Vec<Option<usize>>,
+        reported: Reported,
     ) -> Result<NewResult> {
         Ok(NewResult {
             slot: Arc::new(group.slot(self.caller(), namespace)),
             rows: self.result_rows().await?,
             expiry: StoredResult::expiry(self.store().time_ms()),
-            reported: Reported::Calls(ops_of_calls),
+            reported,
         })
     }
 }

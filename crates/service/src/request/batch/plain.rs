@@ -43,15 +43,23 @@ pub(super) enum Reported {
     Ops(Range<usize>),
     /// For each call of a group, its operation if the batch has it.
     Calls(Vec<Option<usize>>),
+    /// None, because the result closes a group that has not written.
+    Nothing,
 }
 
 impl NewResult {
     fn add_to(&self, batch: &mut Batch, write_indexes: &[Option<usize>]) -> Result<()> {
+        let row_key = &self.slot.row_key;
         let versions = match &self.reported {
             Reported::Ops(ops) => WrittenVersions::before(batch.len(), &write_indexes[ops.clone()]),
             Reported::Calls(ops) => {
                 let writes: Vec<_> = ops.iter().map(|op| write_indexes[(*op)?]).collect();
                 WrittenVersions::before(batch.len(), &writes)
+            }
+            Reported::Nothing => {
+                // The retry of a delete needs this row, and a full disk takes a result only together with a delete.
+                batch.delete(&self.rows, row_key)?;
+                WrittenVersions::before(batch.len(), &[])
             }
         };
         let result = StoredResult {
@@ -59,7 +67,6 @@ impl NewResult {
             versions,
             reply: Vec::new(),
         };
-        let row_key = &self.slot.row_key;
         batch.require(&self.rows, row_key, Condition::Absent.to_engine())?;
         batch.put(&self.rows, row_key, &result.encode(), Some(self.expiry))
     }
