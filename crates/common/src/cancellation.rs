@@ -49,7 +49,7 @@ pub struct Connection {
     pub socket: Option<RawFd>,
     /// Identifies the user who has last logged in. It is 0 without access control.
     pub user: u64,
-    /// Whether the client was seen to leave without its reply.
+    /// Whether the client was seen to leave without its reply, or has met an overload.
     pub has_left: bool,
     /// Until this time, the client cannot have given up, so the kernel need not be asked.
     next_look: Instant,

@@ -455,21 +455,24 @@ impl Connection {
     /// away if that lets more writes share one commit.
     async fn read_more(&mut self, socket: &mut Socket) {
         self.read_size = (self.read_size * 2).min(MAX_SHORT_READ_BYTES);
-        // On a cluster node, each separate read of a pipeline costs a replication round trip, so read as much as
-        // possible now.
-        let is_costly = self.session.is_node && !self.parser.is_unauthenticated;
-        if is_costly && self.grants.allowance.is_none() {
+        if self.parser.is_unauthenticated {
+            return;
+        }
+        // Each separate read of a pipeline costs a sync, and on a node a replication round trip. So read more now.
+        if self.session.is_node && self.grants.allowance.is_none() {
             self.grants.allowance = self.session.shared.core.store().budget().try_allowance();
             if self.grants.allowance.is_none() {
                 self.read_size = self.read_size.min(MAX_SHORT_READ_BYTES / 2);
                 return;
             }
         }
-        while is_costly
-            && self.buffer.len() == self.buffer.capacity()
-            && self.buffer.len() < MAX_IDLE_BUFFER
-        {
-            let room = MAX_IDLE_BUFFER - self.buffer.len();
+        let limit = if self.session.is_node {
+            MAX_IDLE_BUFFER
+        } else {
+            MAX_SHORT_READ_BYTES
+        };
+        while self.buffer.len() == self.buffer.capacity() && self.buffer.len() < limit {
+            let room = limit - self.buffer.len();
             self.buffer.reserve_exact(self.buffer.len().min(room));
             socket.read_waiting_input(&mut self.buffer);
         }
@@ -609,6 +612,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
     let is_encrypted = socket.stream.is_encrypted();
     // How long the current commands have waited in the socket.
     let mut socket_wait = Duration::ZERO;
+    let mut is_mid_pipeline = false;
     loop {
         let started_at = connection.session.start_clock();
         connection.session.client.record_active(started_at);
@@ -630,7 +634,10 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     let reply_bytes = connection.session.out.bytes.len();
                     let now = connection.session.store().clock().monotonic();
                     let is_late = socket_wait + now.saturating_sub(started_at) >= MIN_GIVE_UP_TIME;
-                    if (1..=UNCOUNTED_BUFFER_BYTES).contains(&reply_bytes) && !is_late {
+                    if is_late && reply_bytes > 0 {
+                        // Once the replies are sent, the kernel no longer shows that the client has waited in vain.
+                        connection.session.cancellation.cancel_if_given_up();
+                    } else if (1..=UNCOUNTED_BUFFER_BYTES).contains(&reply_bytes) {
                         // Let other ready connections run first, so that their replies are sent together. A client
                         // process with many connections is then woken once instead of once per reply.
                         tokio::task::yield_now().await;
@@ -755,8 +762,8 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         if read == 0 {
             return Ok(());
         }
-        // The rest of a pipeline that has begun is not refused.
-        if !connection.is_input_waiting {
+        // The rest of a pipeline is refused only if its client gave up while it waited for the first replies.
+        if !is_mid_pipeline || connection.session.cancellation.is_cancelled() {
             match require_client() {
                 Ok(waited) => socket_wait = waited,
                 Err(error) => {
@@ -777,6 +784,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         if connection.is_input_waiting {
             connection.read_more(socket).await;
         }
+        is_mid_pipeline = connection.buffer.len() == connection.buffer.capacity();
         connection.session.received();
         if connection.session.caching.tracking.is_some() {
             Box::pin(caching::before_commands(&mut connection.session, socket)).await?;

@@ -119,6 +119,12 @@ impl RequestHandler {
         if let Some(store) = store {
             routing::describe(store, is_misrouted, reply.headers_mut());
         }
+        // The pacer must also learn of clients that leave while their requests run.
+        let cancellation = Cancellation::current();
+        cancellation.cancel_if_given_up();
+        if code == Code::Overloaded.name() {
+            cancellation.record_departure();
+        }
         running.add_client_wait(body.client_wait());
         running.reply_started();
         if !discard_body(parts, body, code).await {

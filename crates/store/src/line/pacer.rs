@@ -5,9 +5,9 @@
 //! ever (a *metastable failure*).
 //!
 //! **The rule.** To *start* a connection is to hand it to an event loop. Normally connections start at once. For 3 s
-//! after a client has left without its reply, the event loops get only a few at a time (*backpressure*). Beyond those,
-//! starts are 8 times their average cost apart, so that new connections still get a share of the time. The others wait
-//! in the acceptor, where it costs little if their clients give up too.
+//! after a client has left without its reply or after a refusal, the event loops get only a few at a time
+//! (*backpressure*). Beyond those, starts are 8 times their average cost apart, so that new connections still get a
+//! share of the time. The others wait in the acceptor, where it costs little if their clients give up too.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use firn_common::cancellation::MIN_GIVE_UP_TIME;
 use tokio::time::Instant;
 
 /// The event loops are behind if this many new connections per CPU wait for them.
-const MAX_STARTING_PER_CPU: u32 = 32;
+const MAX_STARTING_PER_CPU: u32 = 8;
 /// They are also behind if it would take this long to start the new connections. With TLS, that takes only a few.
 const MAX_STARTING_TIME: Duration = Duration::from_millis(12);
 /// While the event loops are behind, new connections get `1 / START_SHARE_DIVISOR` of the loops' time.

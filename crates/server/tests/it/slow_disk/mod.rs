@@ -6,6 +6,7 @@
 mod backpressure;
 mod commands;
 mod overlap;
+mod pipelines;
 mod requests;
 
 use std::path::Path;
