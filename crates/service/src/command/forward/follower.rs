@@ -9,7 +9,7 @@ use bytes::Bytes;
 use firn_common::BoxFuture;
 use firn_engine::{Db, SeqNo};
 use firn_redis::request::{AttemptResult, CommandRequest, Delivery};
-use firn_redis::wire;
+use firn_redis::wire::{self, Header};
 use firn_replica::node::{CallHandler, WriteGate, WriteHold};
 use firn_replica::shard::{Fence, ShardView};
 use firn_replica::{
@@ -20,6 +20,7 @@ use firn_store::backend::Node;
 use firn_store::testing::{START_MS, database};
 use firn_store::{Store, dedup};
 use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 
 const ID: NodeId = 1;
 const FIRST_LEADER: NodeId = 2;
@@ -29,6 +30,8 @@ const FIRST_LEADER: NodeId = 2;
 pub(super) enum Fate {
     /// The leader answers.
     Answered(AttemptResult),
+    /// The leader answers once the follower has unblocked or cancelled the request.
+    Queued(AttemptResult),
     /// The leader answers with bytes that are no answer.
     Garbled,
     /// No leader gets the request.
@@ -57,6 +60,8 @@ pub(super) struct Follower {
     pub(super) log: Arc<Store>,
     fence: Fence,
     state: Mutex<State>,
+    /// The message that has unblocked or cancelled a request.
+    pub(super) ending: SetOnce<Header>,
 }
 
 impl Follower {
@@ -68,6 +73,7 @@ impl Follower {
             log: Store::standalone(db.clone(), parts.clone()),
             db,
             fence: Fence::default(),
+            ending: SetOnce::new(),
             state: Mutex::new(State {
                 fates: fates.into(),
                 sent: Vec::new(),
@@ -101,7 +107,9 @@ impl Follower {
         state.sent.push((request.unwrap(), delivery));
         let encode = |answer| wire::encode_answer(&answer, 0);
         match state.fates.pop_front().expect("one request too many") {
-            Fate::Answered(answer) => return Ok(Some(encode(answer).into())),
+            Fate::Answered(answer) | Fate::Queued(answer) => {
+                return Ok(Some(encode(answer).into()));
+            }
             Fate::Garbled => return Ok(Some(Bytes::from_static(b"garbled"))),
             Fate::Undelivered => return Ok(None),
             Fate::Reset => return Err(Error::Unknown("the connection was reset".into())),
@@ -175,7 +183,17 @@ impl Node for Follower {
     }
 
     fn forward(&self, message: Bytes, _: bool) -> BoxFuture<'_, Result<Option<Bytes>>> {
-        Box::pin(ready(self.receive(&message)))
+        Box::pin(async move {
+            if let header @ (Header::Unblock(_) | Header::Cancel(_)) = wire::decode_header(&message)
+            {
+                self.ending.set(header).unwrap();
+                return Ok(Some(Bytes::new()));
+            }
+            if matches!(self.state.lock().fates.front(), Some(Fate::Queued(_))) {
+                self.ending.wait().await;
+            }
+            self.receive(&message)
+        })
     }
 
     fn db(&self) -> Db {

@@ -393,11 +393,17 @@ async fn call_leader(
         return call.await;
     };
     let may_be_ended = request.may_wait() || request.commands().scripts().next().is_some();
-    let message = tokio::select! {
+    tokio::select! {
         biased;
         called = &mut call => return called,
-        () = until_given_up(), if !request.may_wait() => wire::encode_cancel(id),
-        () = unblock.wait(), if may_be_ended => wire::encode_unblock(id),
+        () = until_given_up(), if !request.may_wait() => {}
+        () = unblock.wait(), if may_be_ended => {}
+    }
+    // A disconnect unblocks a script before the next look at its client.
+    let message = if !request.may_wait() && has_given_up() {
+        wire::encode_cancel(id)
+    } else {
+        wire::encode_unblock(id)
     };
     // If the message is lost, the leader ends a wait by itself.
     let ending = shielded(node.forward(message.into(), false));
@@ -408,12 +414,16 @@ async fn call_leader(
 async fn until_given_up() {
     loop {
         tokio::time::sleep(MIN_GIVE_UP_TIME).await;
-        let client = Cancellation::current();
-        client.cancel_if_given_up();
-        if client.is_cancelled() {
+        if has_given_up() {
             return;
         }
     }
+}
+
+fn has_given_up() -> bool {
+    let client = Cancellation::current();
+    client.cancel_if_given_up();
+    client.is_cancelled()
 }
 
 #[cfg(test)]

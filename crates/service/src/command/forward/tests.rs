@@ -194,3 +194,27 @@ async fn an_answer_that_does_not_fit_leaves_the_outcome_unknown() {
         assert_eq!(follower.sent().len(), 1);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_script_is_cancelled_if_its_client_gave_up_and_else_only_unblocked() {
+    for has_given_up in [true, false] {
+        let (follower, forwarder) = forwarder(vec![Fate::Queued(replied(":1\r\n"))]);
+        let mut list = CommandList::default();
+        list.add(SCRIPT).unwrap();
+        let request = Arc::new(CommandRequest::of(list));
+        let client = Cancellation::of_client(|| false);
+        let unblock = Unblock::default();
+        let script = forwarder.execute_in_cluster(&Caller::UNRESTRICTED, &request, &unblock);
+        let disconnect = async {
+            tokio::time::sleep(MIN_GIVE_UP_TIME / 2).await;
+            if has_given_up {
+                client.record_departure();
+            }
+            unblock.set();
+        };
+        let (answer, ()) = tokio::join!(client.clone().scope(script), disconnect);
+        assert_eq!(reply_of(answer), ":1\r\n");
+        let is_cancelled = matches!(follower.ending.get(), Some(wire::Header::Cancel(_)));
+        assert_eq!(is_cancelled, has_given_up);
+    }
+}
