@@ -104,8 +104,8 @@ struct Sample {
     waiting: Duration,
     /// The longest wait for a log sync that has ended since the previous sample.
     longest_ended: Duration,
-    /// For how long the engine has been limiting writes.
-    throttled: Duration,
+    /// Whether the engine is limiting writes.
+    is_throttled: bool,
     reference: Option<Duration>,
 }
 
@@ -114,13 +114,16 @@ struct Sample {
 struct Diagnosis {
     health: DiskHealth,
     past_delay: Duration,
+    /// For how long the node has been throttled, with a delay that is long and far above the reference.
+    suspect_for: Duration,
 }
 
 impl Diagnosis {
     fn update(&mut self, sample: Sample, election_timeout: Duration) {
         let half_lives = sample.elapsed.div_duration_f64(election_timeout) / HALF_LIFE_TIMEOUTS;
         let faded = self.past_delay.mul_f64(0.5_f64.powf(half_lives));
-        let longest = faded.max(sample.waiting).max(sample.longest_ended);
+        let latest = sample.waiting.max(sample.longest_ended);
+        let longest = faded.max(latest);
         self.past_delay = longest.min(election_timeout * MAX_PAST_TIMEOUTS);
         let delay = self.past_delay.max(sample.waiting);
         let reference = if planted::is(Bug::HandoverWithoutComparing) {
@@ -129,13 +132,20 @@ impl Diagnosis {
             sample.reference
         };
         let exceeds = |ratio| reference.is_some_and(|reference| delay >= reference * ratio);
+        let long_wait = election_timeout / 2;
+        if sample.is_throttled && delay >= long_wait && exceeds(SICK_RATIO) {
+            self.suspect_for += sample.elapsed;
+        } else {
+            self.suspect_for = Duration::ZERO;
+        }
         let is_sick = if self.health.is_sick {
             delay >= election_timeout / 4 && exceeds(WELL_RATIO)
         } else {
             // A shorter delay suffices if writes are also throttled: the disk may keep up with the log only because
-            // writers wait for its flushes and compactions.
+            // writers wait for its flushes and compactions. But saturated disks all have an odd long wait, so it takes
+            // another one.
             let holds_writers_back =
-                sample.throttled >= election_timeout * 2 && delay >= election_timeout / 2;
+                self.suspect_for >= election_timeout * 2 && latest >= long_wait;
             let hurts = delay >= election_timeout * 2 || holds_writers_back;
             hurts && exceeds(SICK_RATIO)
         };
@@ -336,7 +346,6 @@ impl Streak {
 struct Sampler {
     last_at: Duration,
     memtables_full: Streak,
-    throttled: Streak,
     was_log_waiting: bool,
     was_thawing: bool,
     /// A commit index that a leader announced, and the time by which this node should have applied it.
@@ -364,7 +373,7 @@ impl Sampler {
         let flush_waiting = self.memtables_full.update(is_full && !was_paused, now);
         let mut sample = Sample {
             elapsed,
-            throttled: self.throttled.update(is_throttled, now),
+            is_throttled,
             ..Sample::default()
         };
         if !was_paused {
@@ -454,13 +463,29 @@ mod tests {
             !is_sick_after(waiting(60_000, None)),
             "no quorum without it"
         );
-        let throttled = |sample| Sample {
-            throttled: ms(1600),
-            ..sample
-        };
-        assert!(is_sick_after(throttled(waiting(400, Some(5)))));
-        assert!(!is_sick_after(throttled(waiting(50, Some(1)))));
-        assert!(!is_sick_after(throttled(waiting(400, Some(200)))));
+    }
+
+    /// Whether a throttled node is ever sick in five seconds, in which every `period`th sample has this wait.
+    fn gets_sick(waiting_ms: u64, period: u64, reference_ms: u64) -> bool {
+        let mut diagnosis = Diagnosis::default();
+        (0..50).any(|tick| {
+            let waiting_ms = if tick % period == 0 { waiting_ms } else { 1 };
+            let sample = Sample {
+                is_throttled: true,
+                ..waiting(waiting_ms, Some(reference_ms))
+            };
+            diagnosis.update(sample, TIMEOUT);
+            diagnosis.health.is_sick
+        })
+    }
+
+    #[test]
+    fn a_throttled_node_is_sick_after_repeated_long_waits_but_not_after_one() {
+        assert!(gets_sick(400, 1, 5));
+        assert!(gets_sick(600, 20, 5));
+        assert!(!gets_sick(1500, 50, 5));
+        assert!(!gets_sick(50, 1, 1));
+        assert!(!gets_sick(400, 1, 200));
     }
 
     #[test]
