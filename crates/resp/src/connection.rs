@@ -26,7 +26,7 @@ use firn_common::cancellation::MIN_GIVE_UP_TIME;
 use firn_service::budget::{Allowance, Budget, MAX_STALL, UNCOUNTED_BUFFER_BYTES};
 use firn_service::error::Error;
 use firn_service::input_buffer::{ClientStream, InputBuffer};
-use firn_service::line::{Class, Slot, Stop, require_client};
+use firn_service::line::{Class, Slot, Stop, notice_departure, require_client};
 use firn_service::pool::has_used_slice;
 use firn_service::redis::error::fault_of;
 use firn_service::redis::read_ahead;
@@ -468,8 +468,11 @@ impl Connection {
         }
         let limit = if self.session.is_node {
             MAX_IDLE_BUFFER
-        } else {
+        } else if self.kept_buffers.is_some() {
             MAX_SHORT_READ_BYTES
+        } else {
+            // The input would stay in memory, uncounted, if one of the first commands blocks.
+            0
         };
         while self.buffer.len() == self.buffer.capacity() && self.buffer.len() < limit {
             let room = limit - self.buffer.len();
@@ -636,7 +639,7 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
                     let is_late = socket_wait + now.saturating_sub(started_at) >= MIN_GIVE_UP_TIME;
                     if is_late && reply_bytes > 0 {
                         // Once the replies are sent, the kernel no longer shows that the client has waited in vain.
-                        connection.session.cancellation.cancel_if_given_up();
+                        notice_departure();
                     } else if (1..=UNCOUNTED_BUFFER_BYTES).contains(&reply_bytes) {
                         // Let other ready connections run first, so that their replies are sent together. A client
                         // process with many connections is then woken once instead of once per reply.
@@ -762,8 +765,8 @@ async fn run_connection(mut connection: Box<Connection>, socket: &mut Socket) ->
         if read == 0 {
             return Ok(());
         }
-        // The rest of a pipeline is refused only if its client gave up while it waited for the first replies.
-        if !is_mid_pipeline || connection.session.cancellation.is_cancelled() {
+        // The rest of a pipeline that has begun is not refused.
+        if !is_mid_pipeline {
             match require_client() {
                 Ok(waited) => socket_wait = waited,
                 Err(error) => {

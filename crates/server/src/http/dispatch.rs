@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use firn_api::code::Code;
 use firn_api::text;
-use firn_common::cancellation::Cancellation;
+use firn_common::cancellation::{Cancellation, MIN_GIVE_UP_TIME};
 use firn_service::DEFAULT_NAMESPACE;
 use firn_service::access::Requirement;
 use firn_service::access::rate_limit::Client;
 use firn_service::error::{Error, Result};
-use firn_service::line::require_client;
+use firn_service::line::{notice_departure, require_client};
 use firn_service::restrictions::Action;
 use firn_service::shard::{KeyLocation, of_busy_client};
 use http::header::{
@@ -119,14 +119,14 @@ impl RequestHandler {
         if let Some(store) = store {
             routing::describe(store, is_misrouted, reply.headers_mut());
         }
-        // The pacer must also learn of clients that leave while their requests run.
-        let cancellation = Cancellation::current();
-        cancellation.cancel_if_given_up();
-        if code == Code::Overloaded.name() {
-            cancellation.record_departure();
-        }
         running.add_client_wait(body.client_wait());
-        running.reply_started();
+        let took = running.reply_started();
+        // The pacer must also learn of clients that are refused, or that leave while their requests run.
+        if code == Code::Overloaded.name() {
+            Cancellation::current().record_departure();
+        } else if took >= MIN_GIVE_UP_TIME {
+            notice_departure();
+        }
         if !discard_body(parts, body, code).await {
             let close = HeaderValue::from_static("close");
             reply.headers_mut().insert(CONNECTION, close);

@@ -119,10 +119,12 @@ impl Request {
 
     /// Records that the reply has started. From here on the client sets the pace, so only time in
     /// [`Request::time_processing`] is counted.
-    pub(crate) fn reply_started(&self) {
+    /// Returns the time since the request began.
+    pub(crate) fn reply_started(&self) -> Duration {
         let elapsed = self.now().saturating_sub(self.begin);
         let mut outcome = self.lock();
         outcome.processing_time = Some(elapsed.saturating_sub(outcome.client_wait));
+        elapsed
     }
 
     /// Records that the client has authenticated.

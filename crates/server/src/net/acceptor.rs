@@ -232,13 +232,18 @@ impl Acceptor {
                 poll_fn(|cx| self.poll_readable(cx)).await;
             } else if !self.is_flooded {
                 // Waking up for each new connection would cost more than refusing it.
-                std::thread::park_timeout(self.pace.delay().min(Pacer::MAX_SLEEP));
+                std::thread::park_timeout(self.delay().min(Pacer::MAX_SLEEP));
             }
             if self.is_flooded || self.has_waiting() {
                 // Yield, because only then can the runtime poll for new connections and for the stop signal.
                 tokio::task::yield_now().await;
             }
         }
+    }
+
+    /// The time until the next connection may start.
+    fn delay(&self) -> Duration {
+        self.pace.delay(self.lane.len())
     }
 
     fn has_waiting(&self) -> bool {
@@ -310,7 +315,7 @@ impl Acceptor {
             listener,
             admission,
         };
-        if is_beyond_limit || !self.has_waiting() && self.pace.delay().is_zero() {
+        if is_beyond_limit || !self.has_waiting() && self.delay().is_zero() {
             self.start(accepted);
         } else if let Some(request) = self.inspect(&accepted.stream) {
             self.join(accepted, request);
@@ -350,7 +355,7 @@ impl Acceptor {
     /// Refuses the queued connections that nobody awaits, and starts as many as the pacer allows.
     fn serve_lane(&mut self) {
         let now = Instant::now();
-        let has_room = self.lane.is_empty() && self.pace.delay().is_zero();
+        let has_room = self.lane.is_empty() && self.delay().is_zero();
         while let Some((_, accepted)) = self.silent.pop_front_if(|(end, _)| has_room || now >= *end)
         {
             let request = self.inspect(&accepted.stream).unwrap_or_default();
@@ -359,7 +364,7 @@ impl Acceptor {
         while let Some(waiting) = self.lane.pop_oldest_if(Waiting::is_unwanted) {
             self.refuse(&waiting.accepted.stream);
         }
-        while self.pace.delay().is_zero()
+        while self.delay().is_zero()
             && let Some(waiting) = self.lane.pop()
         {
             if waiting.is_unwanted() {

@@ -31,9 +31,9 @@ impl Pace {
         })
     }
 
-    /// The time until the next connection may start.
-    pub(super) fn delay(&self) -> Duration {
-        self.pacer.lock().delay(Instant::now())
+    /// The time until the next connection may start, if so many wait.
+    pub(super) fn delay(&self, waiting: usize) -> Duration {
+        self.pacer.lock().delay(Instant::now(), waiting)
     }
 
     /// Counts a connection that is passed to an event loop.

@@ -37,6 +37,11 @@ impl<T> Lane<T> {
         self.waiting.is_empty()
     }
 
+    /// How many requests wait.
+    pub fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
     /// Adds a request, and returns the ticket with which it can be removed.
     pub fn push(&mut self, request: T) -> u64 {
         self.newest_turns = self.newest_turns.min(self.waiting.len());

@@ -52,8 +52,8 @@ pub use pacer::Pacer;
 pub(crate) use policy::{Begun, Id, Line, has_room};
 pub use remote::RemoteClient;
 pub use request::{
-    Class, Stop, deadline_after, record_user, refusal_time, refused_at, require_client, too_late,
-    user_id,
+    Class, Stop, deadline_after, notice_departure, record_user, refusal_time, refused_at,
+    require_client, too_late, user_id,
 };
 pub(crate) use request::{Refusal, Request};
 pub use slots::{Slot, Slots};

@@ -8,7 +8,10 @@
 //! after a client has left without its reply or after a refusal, the event loops get only a few at a time
 //! (*backpressure*). Beyond those, starts are 8 times their average cost apart, so that new connections still get a
 //! share of the time. The others wait in the acceptor, where it costs little if their clients give up too.
+//!
+//! Only 8 connections wait for each client that has left. So one impatient client cannot hold up a burst of others.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use firn_common::cancellation::MIN_GIVE_UP_TIME;
@@ -20,6 +23,8 @@ const MAX_STARTING_PER_CPU: u32 = 8;
 const MAX_STARTING_TIME: Duration = Duration::from_millis(12);
 /// While the event loops are behind, new connections get `1 / START_SHARE_DIVISOR` of the loops' time.
 const START_SHARE_DIVISOR: u32 = 8;
+/// How many connections may wait for each client that has left in the last [`Pacer::LEAVING_PERIOD`].
+const WAITING_PER_DEPARTURE: usize = 8;
 /// The cost of a start is an exponential moving average, in which the latest sample has the weight `1 / COST_SAMPLES`.
 const COST_SAMPLES: u32 = 16;
 
@@ -32,7 +37,8 @@ pub struct Pacer {
     /// The number of connections that were handed to an event loop, and that the loop has not served yet.
     starting: u32,
     last_start: Instant,
-    leaving_until: Instant,
+    /// When clients have left, the earliest first.
+    departures: VecDeque<Instant>,
 }
 
 impl Pacer {
@@ -48,34 +54,44 @@ impl Pacer {
             cost: Duration::ZERO,
             starting: 0,
             last_start: now,
-            leaving_until: now,
+            departures: VecDeque::new(),
         }
     }
 
     /// The minimum time between two starts.
-    fn gap(&self, now: Instant) -> Duration {
+    fn gap(&self) -> Duration {
         let are_loops_behind = self.starting >= MAX_STARTING_PER_CPU * self.cpus
             || self.cost * self.starting >= MAX_STARTING_TIME;
-        if now >= self.leaving_until || !are_loops_behind {
+        if self.departures.is_empty() || !are_loops_behind {
             return Duration::ZERO;
         }
         self.cost * START_SHARE_DIVISOR
     }
 
-    /// The time until the next connection may start.
-    pub fn delay(&self, now: Instant) -> Duration {
-        (self.last_start + self.gap(now)).saturating_duration_since(now)
+    /// The time until the next connection may start, if so many wait.
+    pub fn delay(&mut self, now: Instant, waiting: usize) -> Duration {
+        self.forget_departures(now);
+        if waiting > WAITING_PER_DEPARTURE * self.departures.len() {
+            return Duration::ZERO;
+        }
+        (self.last_start + self.gap()).saturating_duration_since(now)
     }
 
     /// Records that a client has left without its reply, or that its connection was refused.
     pub fn record_departure(&mut self, now: Instant) {
-        self.leaving_until = now + Self::LEAVING_PERIOD;
+        self.forget_departures(now);
+        self.departures.push_back(now);
+    }
+
+    fn forget_departures(&mut self, now: Instant) {
+        let is_old = |left_at: &mut Instant| now >= *left_at + Self::LEAVING_PERIOD;
+        while self.departures.pop_front_if(is_old).is_some() {}
     }
 
     /// Counts a connection that is passed to an event loop.
     pub fn begin_start(&mut self, now: Instant) {
         let earliest = now.checked_sub(Self::MAX_SLEEP).unwrap_or(now);
-        self.last_start = (self.last_start + self.gap(now)).clamp(earliest, now);
+        self.last_start = (self.last_start + self.gap()).clamp(earliest, now);
         self.starting += 1;
     }
 
@@ -104,14 +120,17 @@ mod tests {
         pacer.record_cost(Duration::from_millis(1));
         pacer.record_departure(now);
         for _ in 0..MAX_STARTING_PER_CPU {
-            assert!(pacer.delay(now).is_zero());
+            assert!(pacer.delay(now, 1).is_zero());
             pacer.begin_start(now);
         }
-        assert!(!pacer.delay(now).is_zero());
+        assert!(!pacer.delay(now, 1).is_zero());
+        assert!(pacer.delay(now, WAITING_PER_DEPARTURE + 1).is_zero());
+        pacer.record_departure(now);
+        assert!(!pacer.delay(now, WAITING_PER_DEPARTURE + 1).is_zero());
 
         let later = now + Pacer::LEAVING_PERIOD;
         for _ in 0..10_000 {
-            assert!(pacer.delay(later).is_zero());
+            assert!(pacer.delay(later, 1).is_zero());
             pacer.begin_start(later);
         }
     }

@@ -129,6 +129,17 @@ pub fn require_client() -> Result<Duration, Error> {
     Ok(waited)
 }
 
+/// Whether the client of a request that has begun has given up. That is recorded for the pacer, but cancels nothing:
+/// the request may be slow by itself, on a server that keeps up. This takes a system call.
+pub fn notice_departure() -> bool {
+    let client = Cancellation::current();
+    let has_left = client.has_left_elsewhere() || client.last_heard().is_some_and(has_given_up);
+    if has_left {
+        client.record_departure();
+    }
+    has_left || client.is_cancelled()
+}
+
 /// A request in an admission queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {

@@ -52,8 +52,10 @@ impl Fixture {
         let mut pacer = self.acceptor.pace.pacer.lock();
         let now = Instant::now();
         pacer.record_cost(LONG_GAP);
-        pacer.record_departure(now);
-        while pacer.delay(now) <= Pacer::MAX_SLEEP {
+        for _ in 0..LIMIT {
+            pacer.record_departure(now);
+        }
+        while pacer.delay(now, 1) <= Pacer::MAX_SLEEP {
             pacer.begin_start(now);
         }
     }

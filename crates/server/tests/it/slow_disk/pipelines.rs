@@ -33,37 +33,39 @@ async fn keys_after_giving_up(slow: &SlowServer, address: SocketAddr, pipeline: 
     .await;
     client.shutdown().await.unwrap();
     slow.disk().resume();
-    // The server may reset the connection, because it leaves input unread.
-    let _ = client.read_to_end(&mut Vec::new()).await;
+    client.read_to_end(&mut Vec::new()).await.unwrap();
     slow.resp().await.line("DBSIZE").await.int()
 }
 
 /// Each command has about 130 bytes.
-async fn applied_after_giving_up(commands: u32) -> i64 {
-    let slow = stalled_server().await;
+fn sets(commands: u32) -> Vec<u8> {
     let set = |number: u32| encode(&[b"SET", number.to_string().as_bytes(), &[b'v'; 100]]);
-    let pipeline: Vec<u8> = (0..commands).flat_map(set).collect();
-    keys_after_giving_up(&slow, slow.server.resp.unwrap(), &pipeline).await
+    (0..commands).flat_map(set).collect()
 }
 
 #[tokio::test]
-async fn a_short_pipeline_of_a_new_connection_waits_for_one_sync() {
-    assert_eq!(applied_after_giving_up(100).await, 100);
+async fn a_short_pipeline_of_a_new_connection_is_one_batch() {
+    let slow = stalled_server().await;
+    let batches = || slow.server.service.store().engine().stats().counters.writes;
+    let before = batches();
+    let keys = keys_after_giving_up(&slow, slow.server.resp.unwrap(), &sets(100)).await;
+    assert_eq!((keys, batches() - before), (100, 1));
 }
 
 #[tokio::test]
-async fn the_rest_of_a_long_pipeline_does_not_begin() {
-    let applied = applied_after_giving_up(200).await;
-    assert!((100..200).contains(&applied), "{applied}");
+async fn a_long_pipeline_that_has_begun_runs_to_its_end() {
+    let slow = stalled_server().await;
+    let keys = keys_after_giving_up(&slow, slow.server.resp.unwrap(), &sets(300)).await;
+    assert_eq!(keys, 300);
 }
 
 #[tokio::test]
-async fn the_next_request_over_http_does_not_begin() {
+async fn a_pipeline_over_http_runs_to_its_end() {
     let slow = stalled_server().await;
     let put = |key| {
         format!("PUT /v1/keys/{key} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\n1")
     };
     let pipeline = put("first") + &put("second");
     let keys = keys_after_giving_up(&slow, slow.server.address, pipeline.as_bytes());
-    assert_eq!(keys.await, 1);
+    assert_eq!(keys.await, 2);
 }

@@ -28,7 +28,7 @@ use firn_store::backend::Node;
 use firn_store::backoff::Backoff;
 use firn_store::dedup::{self, OnCancel, RequestId, Slots};
 use firn_store::error::Error;
-use firn_store::line::RemoteClient;
+use firn_store::line::{RemoteClient, notice_departure};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -165,6 +165,8 @@ impl Forwarder {
             {
                 tried
             } else {
+                // The leader may have dropped the request because its client gave up.
+                Cancellation::current().cancel_if_given_up();
                 self.try_here(caller, request, delivery, unblock).await
             };
             let answer = match (tried, delivery.id) {
@@ -400,7 +402,7 @@ async fn call_leader(
         () = unblock.wait(), if may_be_ended => {}
     }
     // A disconnect unblocks a script before the next look at its client.
-    let message = if !request.may_wait() && has_given_up() {
+    let message = if !request.may_wait() && notice_departure() {
         wire::encode_cancel(id)
     } else {
         wire::encode_unblock(id)
@@ -414,16 +416,10 @@ async fn call_leader(
 async fn until_given_up() {
     loop {
         tokio::time::sleep(MIN_GIVE_UP_TIME).await;
-        if has_given_up() {
+        if notice_departure() {
             return;
         }
     }
-}
-
-fn has_given_up() -> bool {
-    let client = Cancellation::current();
-    client.cancel_if_given_up();
-    client.is_cancelled()
 }
 
 #[cfg(test)]

@@ -216,5 +216,6 @@ async fn a_script_is_cancelled_if_its_client_gave_up_and_else_only_unblocked() {
         assert_eq!(reply_of(answer), ":1\r\n");
         let is_cancelled = matches!(follower.ending.get(), Some(wire::Header::Cancel(_)));
         assert_eq!(is_cancelled, has_given_up);
+        assert!(!client.is_cancelled(), "the rest of its pipeline must run");
     }
 }

@@ -261,7 +261,10 @@ impl World {
             self.acceptor.record_drop();
             self.record_departure();
         }
-        while self.pacer.delay(self.instant()).is_zero()
+        while self
+            .pacer
+            .delay(self.instant(), self.acceptor.len())
+            .is_zero()
             && let Some(call) = self.acceptor.pop()
         {
             self.pacer.begin_start(self.instant());
