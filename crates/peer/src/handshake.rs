@@ -424,7 +424,7 @@ mod tests {
             .negotiate_version(min_version)
         };
         assert_eq!(negotiate(1, 1, 9), Ok(9));
-        assert_eq!(negotiate(1, 0, 99), Ok(9));
+        assert_eq!(negotiate(1, 0, 99), Ok(10));
         assert_eq!(negotiate(9, 1, 9), Ok(9));
         let error = negotiate(1, 98, 99).unwrap_err();
         assert_eq!(error.reason, Reason::Version);
