@@ -362,7 +362,7 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
             other,
             "POST",
             "/v1/cluster/members",
-            &[("firn-level", "9")],
+            &[("firn-level", "10")],
             br#"{"peer":"127.0.0.1:1"}"#,
         )
         .await;
@@ -390,7 +390,7 @@ async fn a_standalone_server_becomes_a_cluster_that_grows_and_shrinks() {
     config.join = join;
     // A join request that merely claims the node's address does not replace the node.
     let body = format!("{{\"peer\":\"{}\"}}", cluster.peer_address(lost));
-    let level = [("firn-level", "9")];
+    let level = [("firn-level", "10")];
     let refused = cluster
         .send(
             leader,
