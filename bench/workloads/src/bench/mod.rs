@@ -9,6 +9,7 @@ mod library;
 mod machine;
 mod options;
 mod parts;
+mod program;
 mod report;
 mod results;
 mod session;

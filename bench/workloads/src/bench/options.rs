@@ -27,6 +27,7 @@ The data is below TMPDIR, which needs 15 GB on a disk.
   load         latency of gets and puts at fixed rates   etcd, redis-server, kvrocks
   overload     timely replies, up to 3x the capacity     haproxy, openssl, taskset, root
   ycsb         YCSB A to F, on data beyond memory        kvrocks, root
+  client       sustained and ycsb, by the Rust client    root
   outgrow      gets, as the data outgrows memory         kvrocks, root
   restart      restart after kill -9, memory and disk    etcd, redis-server, kvrocks
   cluster      three nodes, and failover                 etcd

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::library::Library;
+use super::program::Program;
 use crate::Result;
 use crate::client::{Client, encode, encode_words, noise};
 use crate::grpc::{Channel, field};
@@ -16,6 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) enum Protocol {
     /// HTTP, as the client libraries use it.
     Library,
+    /// The Rust client itself.
+    Program,
     Http,
     Grpc,
     Etcd,
@@ -24,6 +27,7 @@ pub(super) enum Protocol {
 
 pub(super) enum Session {
     Library(Library),
+    Program(Program),
     Http(Connection),
     Grpc(Channel),
     Etcd(Channel),
@@ -76,6 +80,7 @@ impl Session {
             Protocol::Library => {
                 Self::Library(Library::new(Connection::open_with(address, timeout)?))
             }
+            Protocol::Program => Self::Program(Program::connect(address)?),
             Protocol::Http => Self::Http(Connection::open_with(address, timeout)?),
             Protocol::Grpc => Self::Grpc(Channel::open(address, timeout)?),
             Protocol::Etcd => Self::Etcd(Channel::open(address, timeout)?),
@@ -91,18 +96,22 @@ impl Session {
         client.exchange(&encode(commands)?, commands.len())
     }
 
-    /// Sends one `MSET` of these keys.
+    /// Sends one `MSET` of these keys. A program makes a call for each.
     pub(super) fn set_all(
         &mut self,
         numbers: impl IntoIterator<Item = u64>,
         value_bytes: usize,
     ) -> Result {
-        let Self::Resp(client) = self else {
-            return Err("MSET needs the Redis protocol".into());
+        let pair_of = |number| (key(number), noise(number, value_bytes));
+        let pairs = numbers.into_iter().map(pair_of);
+        let client = match self {
+            Self::Resp(client) => client,
+            Self::Program(program) => return program.put_each(pairs),
+            _ => return Err("MSET needs the Redis protocol".into()),
         };
         let mut words = vec!["MSET".to_owned()];
-        for number in numbers {
-            words.extend([key(number), noise(number, value_bytes)]);
+        for (key, value) in pairs {
+            words.extend([key, value]);
         }
         let mut request = Vec::new();
         encode_words(
@@ -116,6 +125,7 @@ impl Session {
     pub(super) fn ping(&mut self) -> Result {
         match self {
             Self::Resp(_) => self.commands(&["EXISTS none".into()]).map(drop),
+            Self::Program(program) => program.get("none").map(drop),
             Self::Grpc(grpc) => grpc
                 .call("/firn.v1.KV/MultiGet", &field(2, "none"))
                 .map(drop),
@@ -124,9 +134,14 @@ impl Session {
     }
 
     pub(super) fn put(&mut self, number: u64) -> Result {
+        self.put_sized(number, VALUE_BYTES)
+    }
+
+    pub(super) fn put_sized(&mut self, number: u64, value_bytes: usize) -> Result {
         let key = key(number);
-        let value = value(number);
+        let value = noise(number, value_bytes);
         match self {
+            Self::Program(program) => return program.put_each([(key, value)]),
             Self::Library(library) => library.batch(batch_body([(key, value)]))?,
             Self::Http(http) => http.send(&("PUT", format!("/v1/keys/{key}"), value))?,
             Self::Grpc(grpc) => grpc.call("/firn.v1.KV/Put", &pair(2, &key, &value))?,
@@ -137,15 +152,20 @@ impl Session {
     }
 
     pub(super) fn get(&mut self, number: u64) -> Result {
+        self.get_sized(number, VALUE_BYTES)
+    }
+
+    pub(super) fn get_sized(&mut self, number: u64, value_bytes: usize) -> Result {
         let key = key(number);
         let reply = match self {
+            Self::Program(program) => program.get(&key)?,
             Self::Library(library) => library.get(&key)?,
             Self::Http(http) => http.send(&("GET", format!("/v1/keys/{key}"), String::new()))?,
             Self::Grpc(grpc) => grpc.call("/firn.v1.KV/Get", &field(2, key))?,
             Self::Etcd(grpc) => grpc.call("/etcdserverpb.KV/Range", &field(1, key))?,
             Self::Resp(_) => self.commands(&[format!("GET {key}")])?,
         };
-        check(&reply, [value(number)])
+        check(&reply, [noise(number, value_bytes)])
     }
 
     /// Atomically puts the `nth` batch of a scattered order of all `keys`.
@@ -164,6 +184,7 @@ impl Session {
                 grpc.call("/etcdserverpb.KV/Txn", &Vec::from_iter(ops).concat())?
             }
             Self::Resp(_) => return self.set_all(numbers, VALUE_BYTES),
+            Self::Program(_) => return Err("a program makes only single calls".into()),
         };
         Ok(())
     }
@@ -184,6 +205,7 @@ impl Session {
             Self::Grpc(grpc) => grpc.call("/firn.v1.KV/Range", &field(2, pair(1, start, end))),
             Self::Etcd(grpc) => grpc.call("/etcdserverpb.KV/Range", &pair(1, start, end)),
             Self::Resp(_) => Err("the Redis protocol has no ranges of keys".into()),
+            Self::Program(_) => Err("a program has no raw replies".into()),
         }
     }
 }

@@ -70,13 +70,6 @@ pub(super) fn run(options: &Options, results: &mut Results) -> Result {
                     "keys with 100-byte values, overwritten in batches of {batch}, for {time} s at {times:.0} times the memory"
                 );
                 add(&name, RATE, number(last, "keys_per_second")?);
-                let puts = last_row(&report, |row| row["keys_per_batch"] == 1);
-                let callers = number(puts, "callers")?;
-                let time = number(puts, "seconds")?;
-                let name = format!(
-                    "then single puts by one program, from {callers} tasks on one thread, for {time} s"
-                );
-                add(&name, RATE, number(puts, "keys_per_second")?);
             }
             "memory" => {
                 let times = number(last, "data_mib")? / MEMORY_MIB;

@@ -23,6 +23,12 @@ impl<'a> Store<'a> {
         kinds.into_iter().map(Self::new).collect()
     }
 
+    /// The builds of FirnDB, for programs that use the Rust client.
+    pub(super) fn for_programs(options: &'a Options) -> Result<Vec<Self>> {
+        let kinds = options.kinds(Protocol::Program, &[]);
+        kinds.into_iter().map(Self::new).collect()
+    }
+
     fn new(kind: Kind<'a>) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let cgroup = Cgroup::create(CGROUP_MIB << 20, dir.path())?;

@@ -1,6 +1,7 @@
 //! The parts of the benchmark. `docs/benchmarks.md` states their sizes and settings, so change it with them.
 
 mod api;
+pub(super) mod client;
 mod cluster;
 mod demos;
 pub(super) mod embedded;
@@ -37,7 +38,7 @@ pub(super) struct Part {
     pub(super) run: fn(&Options, &mut Results) -> Result,
 }
 
-pub(super) static PARTS: [Part; 13] = [
+pub(super) static PARTS: [Part; 14] = [
     Part {
         name: "api",
         heading: "One server",
@@ -67,6 +68,12 @@ pub(super) static PARTS: [Part; 13] = [
         heading: "YCSB",
         needs: &[Program(KVROCKS), Cgroup],
         run: ycsb::run,
+    },
+    Part {
+        name: "client",
+        heading: "Through our client",
+        needs: &[Cgroup],
+        run: client::run,
     },
     Part {
         name: "outgrow",

@@ -9,8 +9,8 @@ use crate::Result;
 use crate::bench::clients::{Pace, Timing, connect, drive, load, retry};
 use crate::bench::options::Options;
 use crate::bench::results::{DISK_SPACE, LOWEST_RATE, RATE, Results, TABLES, TIMELINE};
-use crate::bench::session::{Session, check, key, shuffled};
-use crate::client::{noise, scatter};
+use crate::bench::session::{Session, key, shuffled};
+use crate::client::scatter;
 use crate::server::{bytes_below, table_bytes_below};
 
 const TIME: Duration = Duration::from_secs(600);
@@ -19,11 +19,18 @@ const CLIENTS: u64 = 8;
 const WINDOW_SECONDS: usize = 5;
 const CHECKED_KEYS: u64 = 10_000;
 
-struct Stream {
-    name: &'static str,
+pub(super) struct Stream {
+    pub(super) name: &'static str,
     value_bytes: usize,
     keys_per_batch: u64,
 }
+
+/// For a program, the keys of a batch are so many calls at once.
+pub(super) const SINGLE_PUTS: Stream = Stream {
+    name: "ten minutes of single puts",
+    value_bytes: 100,
+    keys_per_batch: 100,
+};
 
 const STREAMS: [Stream; 2] = [
     Stream {
@@ -54,7 +61,12 @@ impl Stream {
         rates
     }
 
-    fn measure(&self, store: &Store<'_>, options: &Options, results: &mut Results) -> Result {
+    pub(super) fn measure(
+        &self,
+        store: &Store<'_>,
+        options: &Options,
+        results: &mut Results,
+    ) -> Result {
         let keys = options.sized(DATA_BYTES) / (key(0).len() + self.value_bytes) as u64;
         let number_at = |position| {
             if position < keys {
@@ -89,9 +101,7 @@ impl Stream {
         // The last batches have gaps, because each client drops the one that it draws when the time is up.
         let written = (sample.count() as u64 - CLIENTS) * self.keys_per_batch;
         load(&system, CLIENTS, CHECKED_KEYS, &|session, nth| {
-            let number = number_at(scatter(nth, written));
-            let reply = session.commands(&[format!("GET {}", key(number))])?;
-            check(&reply, [noise(number, self.value_bytes)])
+            session.get_sized(number_at(scatter(nth, written)), self.value_bytes)
         })
     }
 }

@@ -13,10 +13,12 @@ use super::zipf;
 use crate::Result;
 use crate::bench::clients::{LOAD_CLIENTS, Pace, Workload, load, retry};
 use crate::bench::options::Options;
+use crate::bench::program::Program;
 use crate::bench::results::{P99, RATE, Results};
-use crate::bench::session::{BATCH_KEYS, Protocol, Session, check, key};
+use crate::bench::session::{BATCH_KEYS, Protocol, Session, key};
 use crate::bench::systems::System;
 use crate::client::{noise, scatter};
+use crate::http::Connection;
 use Operation::{Insert, Read, ReadLatest, ReadModifyWrite, Scan, Update};
 
 const DATA_BYTES: u64 = (10 * CGROUP_MIB) << 20;
@@ -70,26 +72,41 @@ fn key_number(record: u64) -> u64 {
 }
 
 fn read(session: &mut Session, record: u64) -> Result {
-    let number = key_number(record);
-    let reply = session.commands(&[format!("GET {}", key(number))])?;
-    check(&reply, [noise(number, RECORD_BYTES)])
+    session.get_sized(key_number(record), RECORD_BYTES)
 }
 
 fn write(session: &mut Session, record: u64) -> Result {
-    let number = key_number(record);
-    let value = noise(number, RECORD_BYTES);
-    match session {
-        Session::Http(http) => http.send(&("PUT", format!("/v1/keys/{}", key(number)), value))?,
-        _ => session.commands(&[format!("SET {} {value}", key(number))])?,
-    };
+    session.put_sized(key_number(record), RECORD_BYTES)
+}
+
+fn check_record(key: &str, value: &[u8]) -> Result {
+    if value != noise(key.trim_start_matches('k').parse()?, RECORD_BYTES).as_bytes() {
+        return Err(format!("a range has a wrong value for {key}").into());
+    }
     Ok(())
 }
 
 fn scan(session: &mut Session, record: u64, count: u64) -> Result {
-    let Session::Http(http) = session else {
-        return Err("a scan needs HTTP".into());
-    };
     let start = key(key_number(record));
+    match session {
+        Session::Http(http) => scan_over_http(http, &start, count),
+        Session::Program(program) => scan_in_program(program, &start, count),
+        _ => Err("a scan needs HTTP".into()),
+    }
+}
+
+fn scan_in_program(program: &Program, start: &str, count: u64) -> Result {
+    let entries = program.scan(start, count)?;
+    if entries.first().is_none_or(|first| first.key != start) {
+        return Err(format!("the range from {start} lacks keys").into());
+    }
+    for entry in entries {
+        check_record(str::from_utf8(&entry.key)?, &entry.value)?;
+    }
+    Ok(())
+}
+
+fn scan_over_http(http: &mut Connection, start: &str, count: u64) -> Result {
     let reply = http.send(&(
         "GET",
         format!("/v1/range?start={start}&limit={count}"),
@@ -103,9 +120,7 @@ fn scan(session: &mut Session, record: u64, count: u64) -> Result {
     }
     for entry in entries {
         let key = entry["key"].as_str().unwrap_or_default();
-        if entry["value"] != noise(key.trim_start_matches('k').parse()?, RECORD_BYTES) {
-            return Err(format!("a range has a wrong value for {key}").into());
-        }
+        check_record(key, entry["value"].as_str().unwrap_or_default().as_bytes())?;
     }
     Ok(())
 }
@@ -187,6 +202,7 @@ impl Table {
     /// The Redis protocol has no ranges of keys. So FirnDB serves those over HTTP, and Kvrocks has no turn.
     fn measure(&mut self, mix: &Mix, pace: Pace, results: &mut Results) -> Result {
         self.system.protocol = match mix.read {
+            _ if self.system.protocol == Protocol::Program => Protocol::Program,
             Scan if self.system.is_firn() => Protocol::Http,
             Scan => return Ok(()),
             _ => Protocol::Resp,
@@ -203,10 +219,13 @@ impl Table {
 }
 
 pub(super) fn run(options: &Options, results: &mut Results) -> Result {
+    compare(&Store::all(options)?, options, results)
+}
+
+pub(super) fn compare(stores: &[Store<'_>], options: &Options, results: &mut Results) -> Result {
     let batches = options.sized(DATA_BYTES) / RECORD_BYTES as u64 / BATCH_KEYS;
-    let stores = Store::all(options)?;
     let mut tables = Vec::new();
-    for store in &stores {
+    for store in stores {
         let mut table = Table::load(store, batches)?;
         let warming = Pace::Count(options.sized(WARMING_REQUESTS));
         table.measure(&UPDATE_HEAVY, warming, &mut Results::default())?;

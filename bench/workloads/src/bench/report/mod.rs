@@ -1,7 +1,7 @@
 //! Writes the documents from the stored results.
 //!
 //! In the page, the text between `<!--bench:NAME-->` and `<!--end-->` is generated. In the README, so are the two cells
-//! before each `firn demo` of its table. The README has no room to say that a run was a trial, so it takes none.
+//! before each command of its table. The README has no room to say that a run was a trial, so it takes none.
 
 mod axis;
 pub(super) mod numbers;
@@ -12,7 +12,7 @@ pub(super) mod tables;
 use std::path::Path;
 
 use super::parts::overload::matrix::Request;
-use super::parts::{PARTS, Part};
+use super::parts::{PARTS, Part, client};
 use super::results::{self, CPU, Metric, P50, P99, Results, read_file, write_file};
 use crate::Result;
 use axis::Scale;
@@ -84,6 +84,7 @@ pub(super) fn table(part: &Part, results: &Results, plotted: &[Metric]) -> Strin
 fn documents(root: &Path) -> Result<Vec<(String, String)>> {
     let mut documents = Vec::new();
     let mut page = read_file(&root.join(PAGE))?;
+    let mut readme = read_file(&root.join(README))?;
     let mut all = Vec::new();
     for part in &PARTS {
         if !root.join(results::path(part.name)).exists() {
@@ -105,12 +106,14 @@ fn documents(root: &Path) -> Result<Vec<(String, String)>> {
             image = format!("![{}]({path})\n\n", plot.title);
             documents.push((format!("docs/{path}"), plot.draw(&results)?));
         }
-        if part.name == "demos" {
-            let readme = fill_readme(&read_file(&root.join(README))?, &results)?;
-            if results.flaws().is_empty() {
-                documents.push((README.to_owned(), readme));
-            }
-        } else {
+        if results.flaws().is_empty() {
+            readme = match part.name {
+                "demos" => fill_readme(&readme, &results)?,
+                "client" => fill_readme(&readme, &client::headline(&results)?)?,
+                _ => readme,
+            };
+        }
+        if part.name != "demos" {
             let table = table(part, &results, plotted);
             fill_block(&mut page, part.name, &(image + &table))?;
         }
@@ -119,6 +122,7 @@ fn documents(root: &Path) -> Result<Vec<(String, String)>> {
     fill_block(&mut page, "runs", &tables::runs(&all))?;
     fill_block(&mut page, "slower", &tables::slower(&all))?;
     documents.push((PAGE.to_owned(), page));
+    documents.push((README.to_owned(), readme));
     Ok(documents)
 }
 
