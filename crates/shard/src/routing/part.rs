@@ -374,7 +374,7 @@ impl Router {
                 let ttl_ms = ttl.map(|ttl| ttl.ms);
                 share.part.push(name, operation.kind, entry, ttl_ms);
                 share.operations.push(index);
-                if name == results::NAMESPACE {
+                if name == results::NAMESPACE && operation.kind != Kind::Delete {
                     return share.rebase_last_result();
                 }
                 Ok(())

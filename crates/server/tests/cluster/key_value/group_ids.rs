@@ -109,7 +109,6 @@ async fn a_group_of_puts_stores_one_result() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_result_survives_a_failover() {
     let mut store = Store::three_nodes().await;
-    assert!(!welcomes_ids(Node(&store, store.leader(0).await)).await);
     store.upgrade(0).await;
     assert!(welcomes_ids(Node(&store, store.leader(0).await)).await);
     let first = write_all(Node(&store, store.follower(0).await)).await;

@@ -226,6 +226,8 @@ async fn all_shards_have_one_format_version() {
         [formats::OLDEST, formats::NEWEST]
     );
     assert!(metric(&store, first, "firn_format_version_lag").await > 0.0);
+    let welcomes_group_ids = |at| store.service(at).welcomes_group_ids();
+    assert_eq!([first, new].map(welcomes_group_ids), [false, true]);
     let add = async |at| {
         let address = store.protocols(at).http.to_string();
         store
