@@ -192,7 +192,8 @@ async fn retries_of_many_groups_close_them_in_turn() {
     let mut versions: Vec<u64> = versions.map(Option::unwrap).collect();
     versions.sort_unstable();
     // A put and its result take two versions. Closing takes two more, and lies between the puts.
-    let (lowest, highest) = (versions[0], versions[255]);
+    let lowest = versions[0];
+    let highest = versions[255];
     assert!(highest - lowest > 3 * 256, "{versions:?}");
     assert_eq!(group(node, "", &retries).await, first);
 }
