@@ -142,8 +142,8 @@ impl Diagnosis {
             delay >= election_timeout / 4 && exceeds(WELL_RATIO)
         } else {
             // A shorter delay suffices if writes are also throttled: the disk may keep up with the log only because
-            // writers wait for its flushes and compactions. But saturated disks all have an odd long wait, so it takes
-            // another one.
+            // writers wait for its flushes and compactions. But every saturated disk has a long wait now and then,
+            // such as one of 400 ms among those of 40. So only a second long wait makes the node sick.
             let holds_writers_back =
                 self.suspect_for >= election_timeout * 2 && latest >= long_wait;
             let hurts = delay >= election_timeout * 2 || holds_writers_back;
