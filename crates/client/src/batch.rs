@@ -7,7 +7,7 @@ use firn_api::http::{BatchOp, EntryBody, Ttl, bytes_member};
 use firn_api::text;
 use serde::{Deserialize, Serialize};
 
-use crate::client::{Condition, Entry, PutOptions, encode, entries_of};
+use crate::client::{Condition, Entry, PutOptions, encode, entries_of, member};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::AsKey;
 use crate::routes::RouteKey;
@@ -30,18 +30,26 @@ struct Op {
     by: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     fingerprint: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    encoding: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    if_value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    if_value_b64: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     all: bool,
 }
 
-/// What a batch has written and read. Both lists have one item for each operation.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// What a batch has written and read. Each list has one item for each operation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BatchResults {
     /// The new version, for a write.
     pub versions: Vec<Option<u64>>,
-    /// The entry, for an increment and for a get of a key that exists.
+    /// The entry, for an increment and for a get of a key that exists. That of an append has the number as its value.
     pub results: Vec<Option<Entry>>,
+    /// The key of that entry. For an append, it is the new key.
+    pub keys: Vec<Option<Bytes>>,
 }
 
 impl BatchResults {
@@ -52,14 +60,27 @@ impl BatchResults {
             #[serde(default)]
             results: Vec<Option<EntryBody>>,
         }
-        let reply: Reply =
+        let mut reply: Reply =
             serde_json::from_slice(body).map_err(|e| Error::new(ErrorKind::Protocol, e))?;
-        let mut results = entries_of(reply.results)?;
-        results.resize(reply.versions.len(), None);
+        reply.results.resize(reply.versions.len(), None);
+        let key_of = |body: &mut Option<EntryBody>| match body {
+            Some(body) => member("key", body.key.take(), body.key_b64.take()),
+            None => Ok(None),
+        };
+        let keys = reply.results.iter_mut().map(key_of);
         Ok(Self {
+            keys: keys.collect::<Result<_>>()?,
             versions: reply.versions,
-            results,
+            results: entries_of(reply.results)?,
         })
+    }
+
+    pub(crate) fn without_first(self, count: usize) -> Self {
+        Self {
+            versions: self.versions.into_iter().skip(count).collect(),
+            results: self.results.into_iter().skip(count).collect(),
+            keys: self.keys.into_iter().skip(count).collect(),
+        }
     }
 }
 
@@ -105,11 +126,8 @@ impl Batch {
     /// Writes a JSON document, given as its text. Takes `options` like [`Batch::put_with`].
     #[must_use]
     pub fn put_json(self, key: impl AsKey, json: impl AsRef<[u8]>, options: &PutOptions) -> Self {
-        let mut batch = self.put_with(key, json, options);
-        if let Some(op) = batch.ops.last_mut() {
-            op.data_type = Some("json");
-        }
-        batch
+        self.put_with(key, json, options)
+            .amend(|op| op.data_type = Some("json"))
     }
 
     /// Reads a key. [`Client::batch_results`](crate::Client::batch_results) returns its entry.
@@ -120,13 +138,36 @@ impl Batch {
 
     /// Adds to a decimal 64-bit integer, and keeps its TTL. A missing key counts as 0.
     #[must_use]
-    pub fn increment(mut self, key: impl AsKey, by: i64) -> Self {
-        self.ops.push(Op {
-            base: keyed("increment", key),
-            by: Some(by),
-            ..Op::default()
-        });
-        self
+    pub fn increment(self, key: impl AsKey, by: i64) -> Self {
+        self.with(keyed("increment", key))
+            .amend(|op| op.by = Some(by))
+    }
+
+    /// Adds 1 to `counter`, and writes a key that is `prefix` and the new number. So the numbers follow the order of
+    /// commits. The number is one more element if `prefix` is a [tuple](crate::tuple), and otherwise twenty digits.
+    /// [`BatchResults::keys`] has the new key.
+    #[must_use]
+    pub fn append(
+        self,
+        counter: impl AsKey,
+        prefix: impl AsKey,
+        value: impl AsRef<[u8]>,
+        ttl: Option<Duration>,
+    ) -> Self {
+        let encoding = if prefix.is_tuple() {
+            "tuple"
+        } else {
+            "decimal"
+        };
+        let options = PutOptions {
+            ttl,
+            ..PutOptions::default()
+        };
+        self.put_with(counter, value, &options).amend(|op| {
+            op.base.op = "append".into();
+            (op.base.prefix, op.base.prefix_b64) = split(prefix.as_key());
+            op.encoding = Some(encoding);
+        })
     }
 
     /// Sets the time to live of a key, which must exist.
@@ -162,12 +203,11 @@ impl Batch {
         let (start, start_b64) = split(start.as_key());
         let (end, end_b64) = split(end.as_key());
         self.with(BatchOp {
-            op: "delete_range".into(),
             start,
             start_b64,
             end,
             end_b64,
-            ..BatchOp::default()
+            ..named("delete_range")
         })
     }
 
@@ -179,12 +219,8 @@ impl Batch {
 
     /// Deletes every key of the namespace.
     #[must_use]
-    pub fn delete_all(mut self) -> Self {
-        let mut op = Op::default();
-        op.base.op = "delete_range".into();
-        op.all = true;
-        self.ops.push(op);
-        self
+    pub fn delete_all(self) -> Self {
+        self.with(named("delete_range")).amend(|op| op.all = true)
     }
 
     /// Deletes every key with a prefix. The server refuses an empty prefix: use [`Batch::delete_all`].
@@ -195,10 +231,9 @@ impl Batch {
         }
         let (prefix, prefix_b64) = split(prefix.as_key());
         self.with(BatchOp {
-            op: "delete_range".into(),
             prefix,
             prefix_b64,
-            ..BatchOp::default()
+            ..named("delete_range")
         })
     }
 
@@ -208,23 +243,46 @@ impl Batch {
         self.with(conditional(keyed("check", key), Some(condition)))
     }
 
+    /// Requires that a key holds this string.
+    #[must_use]
+    pub fn check_value(self, key: impl AsKey, value: impl AsRef<[u8]>) -> Self {
+        self.with(keyed("check", key))
+            .amend(|op| (op.if_value, op.if_value_b64) = split(value.as_ref()))
+    }
+
     /// Requires that a range is unchanged since it was read with [`Scan::fingerprints`](crate::Scan::fingerprints).
     #[must_use]
-    pub fn check_range(mut self, fingerprint: impl Into<String>) -> Self {
-        let mut op = Op::default();
-        op.base.op = "check_range".into();
-        op.fingerprint = Some(fingerprint.into());
-        self.ops.push(op);
-        self
+    pub fn check_range(self, fingerprint: impl Into<String>) -> Self {
+        self.with(named("check_range"))
+            .amend(|op| op.fingerprint = Some(fingerprint.into()))
     }
 
     /// Moves the most recently added operation from the client's namespace to the namespace `name`.
     #[must_use]
-    pub fn in_namespace(mut self, name: &str) -> Self {
+    pub fn in_namespace(self, name: &str) -> Self {
+        self.amend(|op| op.base.ns = Some(name.into()))
+    }
+
+    /// Changes the most recently added operation.
+    fn amend(mut self, change: impl FnOnce(&mut Op)) -> Self {
         if let Some(op) = self.ops.last_mut() {
-            op.base.ns = Some(name.into());
+            change(op);
         }
         self
+    }
+
+    pub(crate) fn followed_by(mut self, mut later: Self) -> Self {
+        self.ops.append(&mut later.ops);
+        self
+    }
+
+    /// Adds the only operation of `one`, at the end or in place of the operation `replaced`. Returns its index.
+    pub(crate) fn insert(&mut self, mut one: Self, replaced: Option<usize>) -> usize {
+        self.ops.append(&mut one.ops);
+        if let Some(index) = replaced {
+            self.ops.swap_remove(index);
+        }
+        replaced.unwrap_or(self.ops.len() - 1)
     }
 
     fn with(mut self, base: BatchOp) -> Self {
@@ -270,14 +328,17 @@ impl Batch {
     }
 }
 
-fn keyed(op: &str, key: impl AsKey) -> BatchOp {
-    let (key, key_b64) = split(key.as_key());
+fn named(op: &str) -> BatchOp {
     BatchOp {
         op: op.into(),
-        key,
-        key_b64,
         ..BatchOp::default()
     }
+}
+
+fn keyed(op: &str, key: impl AsKey) -> BatchOp {
+    let mut op = named(op);
+    (op.key, op.key_b64) = split(key.as_key());
+    op
 }
 
 fn conditional(mut op: BatchOp, condition: Option<Condition>) -> BatchOp {

@@ -15,6 +15,7 @@ use firn_api::http::{
 };
 use firn_api::shards::{Balancer, MoveJob, ShardCheck, ShardStatus, ShardSummary};
 use firn_api::status::StatusReply;
+use firn_api::top::TopReply;
 use tokio::runtime::Runtime;
 
 use crate::batch::{Batch, BatchResults};
@@ -27,7 +28,7 @@ use crate::client::{
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::AsKey;
 use crate::range::Snapshot;
-use crate::scan::{self, ScanEntry, ScanOptions};
+use crate::scan::{self, Page, ScanEntry, ScanOptions};
 use crate::watch::{self, TypedEvent, WatchEvent, WatchOptions};
 
 /// A blocking client. Cheap to clone; clones share connections.
@@ -101,6 +102,11 @@ impl Client {
         })
     }
 
+    fn wrap(&self, inner: client::Client) -> Self {
+        let runtime = Arc::clone(&self.runtime);
+        Self { inner, runtime }
+    }
+
     /// Returns a client for another namespace that shares this client's connections.
     ///
     /// ```
@@ -112,10 +118,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn namespace(&self, name: &str) -> Self {
-        Self {
-            inner: self.inner.namespace(name),
-            runtime: Arc::clone(&self.runtime),
-        }
+        self.wrap(self.inner.namespace(name))
     }
 
     /// Returns a client with another timeout for each call, like [`client::Client::deadline`].
@@ -129,10 +132,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn deadline(&self, deadline: Duration) -> Self {
-        Self {
-            inner: self.inner.deadline(deadline),
-            runtime: Arc::clone(&self.runtime),
-        }
+        self.wrap(self.inner.deadline(deadline))
     }
 
     /// Returns a client whose reads have this level of consistency, like [`client::Client::consistency`].
@@ -145,10 +145,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn consistency(&self, consistency: Consistency) -> Self {
-        Self {
-            inner: self.inner.consistency(consistency),
-            runtime: Arc::clone(&self.runtime),
-        }
+        self.wrap(self.inner.consistency(consistency))
     }
 
     /// Blocking version of [`client::Client::administering`].
@@ -160,10 +157,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn administering(&self, shard: u16) -> Self {
-        Self {
-            inner: self.inner.administering(shard),
-            runtime: Arc::clone(&self.runtime),
-        }
+        self.wrap(self.inner.administering(shard))
     }
 
     /// Blocking version of [`client::Client::command`].
@@ -190,10 +184,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn idempotency_key(&self, key: &str) -> Self {
-        Self {
-            inner: self.inner.idempotency_key(key),
-            runtime: Arc::clone(&self.runtime),
-        }
+        self.wrap(self.inner.idempotency_key(key))
     }
 
     blocking_methods! {
@@ -330,6 +321,8 @@ impl Client {
         /// # Ok(()) });
         /// ```
         read_range(options: ScanOptions) -> Snapshot;
+        /// Reads one page of a range, with cursors that lead forwards and backwards.
+        page(options: ScanOptions, cursor: Option<&str>) -> Page;
         /// Counts the keys of a range.
         ///
         /// ```
@@ -451,6 +444,8 @@ impl Client {
         /// # Ok(()) });
         /// ```
         stats() -> StatsReply;
+        /// Returns the keys with the most conflicts, and the load by user and namespace.
+        top(limit: u64) -> TopReply;
         /// Flushes memtables to SSTables.
         ///
         /// ```

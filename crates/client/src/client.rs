@@ -21,7 +21,7 @@ use crate::key_types::durability_of;
 pub use crate::key_types::{
     Condition, Consistency, DeleteOptions, Durability, Entry, PutOptions, Written,
 };
-use crate::lock::LocalQueues;
+use crate::lock::Lines;
 use crate::op::{Action, Op};
 use crate::routes::{RouteKey, key_of_command};
 use crate::scan::{Scan, ScanOptions};
@@ -77,8 +77,8 @@ impl Builder {
     /// deadline, and those for single keys then share requests. Default: 60.
     ///
     /// Gets, single writes, follow-ups of ranges and transactions, renewals of locks and all other calls wait in five
-    /// separate queues. Each may always have one request out at each node, also beyond this number. Watches and streams
-    /// do not count.
+    /// separate queues. Each may always have one request out at each node, also beyond this number. Watches, streams
+    /// and waits for locks do not count.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Self {
         self.connections = connections;
@@ -170,8 +170,8 @@ impl Builder {
             namespace: "default".into(),
             administered_shard: None,
             at: None,
-            queue: Some(Arc::default()),
-            lock_queues: Arc::default(),
+            queue: Arc::default(),
+            lock_lines: Arc::default(),
         })
     }
 }
@@ -185,11 +185,10 @@ pub struct Client {
     pub(crate) administered_shard: Option<u16>,
     /// The snapshot from which a transaction reads.
     pub(crate) at: Option<String>,
-    /// The queue that orders this client's transactions after they have lost a conflict. `None` for the transactions of
-    /// a lock, which never wait for others.
-    pub(crate) queue: Option<Arc<Queue>>,
+    /// The queue that orders this client's transactions after they have lost a conflict.
+    pub(crate) queue: Arc<Queue>,
     /// The callers that wait for locks.
-    pub(crate) lock_queues: Arc<LocalQueues>,
+    pub(crate) lock_lines: Arc<Lines>,
 }
 
 impl Client {
@@ -564,7 +563,7 @@ impl Client {
             .results
             .pop()
             .flatten();
-        let sum = entry.and_then(|entry| str::from_utf8(&entry.value).ok()?.parse().ok());
+        let sum = entry.and_then(|entry| entry.integer());
         let detail = "the reply to an increment has no integer";
         sum.ok_or_else(|| Error::new(ErrorKind::Protocol, detail))
     }
@@ -688,7 +687,7 @@ impl Client {
         self.json(span, self.request_of(batch, durability)?).await
     }
 
-    /// Runs a batch atomically, and returns the results of its reads and increments.
+    /// Runs a batch atomically, and returns the results of its reads, increments and appends.
     ///
     /// ```
     /// # use firn_client::Batch;
@@ -953,13 +952,25 @@ fn entry(answer: ApiResponse) -> Result<Entry> {
     })
 }
 
+/// Decodes a member of a reply that is either text or base64. Text is not copied.
+pub(crate) fn member(
+    name: &str,
+    text: Option<String>,
+    b64: Option<String>,
+) -> Result<Option<Bytes>> {
+    if b64.is_none() {
+        return Ok(text.map(Bytes::from));
+    }
+    let bytes = bytes_member(name, text.as_deref(), b64.as_deref());
+    let bytes = bytes.map_err(|e| Error::new(ErrorKind::Protocol, e))?;
+    Ok(bytes.map(Bytes::from))
+}
+
 /// Decodes the entries of a multi-get, or the results of a batch.
 pub(crate) fn entries_of(bodies: Vec<Option<EntryBody>>) -> Result<Vec<Option<Entry>>> {
     let read = |body: EntryBody| -> Result<Entry> {
-        let value = bytes_member("value", body.value.as_deref(), body.value_b64.as_deref());
-        let value = value.map_err(|e| Error::new(ErrorKind::Protocol, e))?;
         Ok(Entry {
-            value: value.unwrap_or_default().into(),
+            value: member("value", body.value, body.value_b64)?.unwrap_or_default(),
             version: body.version.unwrap_or_default(),
             expires_at_ms: body.expires_at_ms,
         })

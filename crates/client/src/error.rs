@@ -5,6 +5,15 @@ use std::{fmt, io};
 use firn_api::code::Code;
 use firn_api::http::Problem;
 
+/// The codes, and parts of the messages or paths, with which a server before 0.1.6 refuses what that release has added.
+const REFUSALS_OF_OLD_SERVERS: [(Code, &str); 5] = [
+    (Code::UnknownParameter, "\"wait\" is not"),
+    (Code::UnknownParameter, "\"both_ways\" is not"),
+    (Code::InvalidJson, "unknown field `if_value"),
+    (Code::InvalidJson, "unknown field `encoding`"),
+    (Code::RouteNotFound, "/v1/admin/top"),
+];
+
 /// The result of a call.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -50,7 +59,15 @@ impl Error {
         }
     }
 
-    pub(crate) fn api(problem: Problem) -> Self {
+    pub(crate) fn api(mut problem: Problem) -> Self {
+        let is_refusal = |(code, text): &(Code, &str)| {
+            problem.code == code.name()
+                && (problem.detail.contains(text) || problem.instance == *text)
+        };
+        if REFUSALS_OF_OLD_SERVERS.iter().any(is_refusal) {
+            let need = "this call needs a server of release 0.1.6 or later: ";
+            problem.detail.insert_str(0, need);
+        }
         Self {
             detail: problem.detail.clone(),
             kind: ErrorKind::Api(Box::new(problem)),
@@ -137,5 +154,19 @@ impl From<Error> for io::Error {
             ErrorKind::Api(_) | ErrorKind::Tls | ErrorKind::LockLost => io::ErrorKind::Other,
         };
         Self::new(kind, error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_refusal_of_a_new_feature_names_the_release() {
+        for (parameter, is_new) in [("wait", true), ("first_attempt", false)] {
+            let detail = format!("{parameter:?} is not a parameter of this route");
+            let error = Error::api(Problem::new(Code::UnknownParameter, detail));
+            assert_eq!(error.detail.contains("release 0.1.6"), is_new);
+        }
     }
 }

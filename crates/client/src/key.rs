@@ -5,13 +5,6 @@
 
 use crate::tuple::{Tuple, end_of_prefix};
 
-/// The key of a lock's queue of waiters is the lock's key plus this suffix. With the suffix, text stays valid UTF-8,
-/// and a tuple stays a tuple, with the further elements null and `"firn-waiters"`.
-///
-/// Pages of ranges, watches and mirrors hide such keys. Otherwise a program that lists its locks would mistake them for
-/// locks.
-pub(crate) const LOCK_QUEUE_SUFFIX: &[u8] = b"\x00\x02firn-waiters\x00";
-
 /// A key that a method reads: a [`Tuple`], or anything that is `AsRef<[u8]>`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a key",
@@ -26,6 +19,12 @@ pub trait AsKey {
     #[doc(hidden)]
     fn prefix_end(&self) -> Option<Vec<u8>> {
         None
+    }
+
+    /// Returns whether the key is a [`Tuple`].
+    #[doc(hidden)]
+    fn is_tuple(&self) -> bool {
+        false
     }
 }
 
@@ -71,6 +70,10 @@ impl AsKey for Tuple {
         }
         Some(end_of_prefix(self.as_bytes()))
     }
+
+    fn is_tuple(&self) -> bool {
+        true
+    }
 }
 
 impl AsKey for &Tuple {
@@ -80,6 +83,10 @@ impl AsKey for &Tuple {
 
     fn prefix_end(&self) -> Option<Vec<u8>> {
         Tuple::prefix_end(self)
+    }
+
+    fn is_tuple(&self) -> bool {
+        true
     }
 }
 

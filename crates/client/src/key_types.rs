@@ -15,6 +15,13 @@ pub struct Entry {
     pub expires_at_ms: Option<u64>,
 }
 
+impl Entry {
+    /// The value as a decimal 64-bit integer.
+    pub(crate) fn integer(&self) -> Option<i64> {
+        str::from_utf8(&self.value).ok()?.parse().ok()
+    }
+}
+
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {

@@ -104,7 +104,7 @@ pub use crate::key::{AsKey, IntoKey};
 pub use crate::lock::Lock;
 pub use crate::mirror::Mirror;
 pub use crate::range::Snapshot;
-pub use crate::scan::{Scan, ScanEntry, ScanOptions};
+pub use crate::scan::{Page, Scan, ScanEntry, ScanOptions};
 pub use crate::transaction::Transaction;
 pub use crate::watch::{Change, TypedEvent, Watch, WatchEvent, WatchOptions};
 /// Error codes, and the bodies of requests and replies.

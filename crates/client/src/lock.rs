@@ -7,29 +7,23 @@
 //! The holder counts the TTL from before it sent its request, and relies on only the first 90 % of it. So the holder
 //! considers the lock lost before the key expires, even without a connection, or if the store's clock runs a little
 //! fast.
-//!
-//! | Module | Job |
-//! |---|---|
-//! | `waiter` | acquires the lock, after the waiters that came earlier |
-//! | `queue` | the queue of all clients' waiters, which is a key in the store |
-//! | `line` | the local queue of this client's waiting callers, and the watch that they share |
 
-mod line;
-mod queue;
 mod waiter;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use firn_api::code::Code;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backoff::pause_after;
-use crate::client::{Client, Consistency};
+use crate::backoff::{pause_after, unique_id};
+use crate::batch::Batch;
+use crate::client::{Client, PutOptions};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::AsKey;
-pub(crate) use crate::lock::line::LocalQueues;
+pub(crate) use crate::lock::waiter::Lines;
 use crate::stopwatch::Stopwatch;
 use crate::task::Task;
 use crate::transaction::Transaction;
@@ -55,6 +49,13 @@ impl Lease {
         Self {
             since: Stopwatch::start(),
             ttl,
+        }
+    }
+
+    fn later_by(self, time: Duration) -> Self {
+        Self {
+            since: self.since.later_by(time),
+            ..self
         }
     }
 
@@ -89,9 +90,7 @@ struct Holder {
 impl Client {
     /// Takes the lock `key` for the time `ttl`. Waits up to `wait` while another holder has it.
     ///
-    /// Waiters get the lock in about the order of their arrival, and wake when it is released. While there are any,
-    /// they are listed in one more key: `key` followed by `\0\x02firn-waiters\0`. When `wait` is over, or is zero, the
-    /// caller takes the lock if it is free, whoever else waits.
+    /// Waiters get the lock in the order of their arrival, as soon as it is released or expires.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -110,22 +109,24 @@ impl Client {
     /// arrived. Otherwise fails like [`Client::put`].
     pub async fn lock(&self, key: impl AsKey, ttl: Duration, wait: Duration) -> Result<Lock> {
         let key = key.as_key().to_vec();
-        let client = self.consistency(Consistency::Linearizable);
-        let taking = || Box::pin(client.take_lock(key, ttl, wait));
+        let taking = || Box::pin(self.take_lock(key, ttl, wait));
         self.span("lock").run(taking).await
     }
 
     async fn take_lock(&self, key: Vec<u8>, ttl: Duration, wait: Duration) -> Result<Lock> {
         self.refuse_own_key()?;
-        let taken = waiter::take(self, &key, ttl, wait).await?;
-        let holder = Holder::new(self, key, taken.holder, taken.lease);
-        // The lease has run out before the reply came. A retried put returns the first attempt's result even if the
-        // lock has expired since, so check that the lock is still held, and extend it.
-        if taken.lease.time_left().is_zero() {
-            let lease = Lease::starting_now(ttl);
-            holder.rewrite(&holder.client.untraced(), ttl).await?;
-            holder.lease.send_replace(lease);
-        }
+        let holder = Holder::new(self, key);
+        let taken = holder.take(ttl, wait).await?;
+        let lease = match taken.lease {
+            Some(lease) if !lease.time_left().is_zero() => lease,
+            // The lock may have expired since it was taken, so check that it is still held, and extend it.
+            _ => {
+                let lease = Lease::starting_now(ttl);
+                holder.rewrite(&holder.client.untraced(), ttl).await?;
+                lease
+            }
+        };
+        holder.lease.send_replace(lease);
         Ok(Lock {
             holder: Arc::new(holder),
             token: taken.token,
@@ -178,19 +179,18 @@ impl Lock {
         self.holder.lost().await;
     }
 
-    /// Lets a transaction commit only while this lock is held.
+    /// Lets a transaction commit only while this lock is held. The lock may be in any namespace, and its renewals cause
+    /// no conflict.
     ///
     /// # Errors
-    /// [`ErrorKind::LockLost`] if the lock has expired, or [`ErrorKind::Usage`] if the transaction is in another
-    /// namespace. Otherwise fails like [`Client::get`].
+    /// [`ErrorKind::LockLost`] if the lock has expired. Otherwise fails like [`Client::get`].
     pub async fn check(&self, transaction: &Transaction) -> Result<()> {
-        if transaction.client.namespace_name() != self.holder.client.namespace_name() {
-            return Err(Error::new(
-                ErrorKind::Usage,
-                "the lock and the transaction are in different namespaces",
-            ));
+        let holder = &self.holder;
+        let view = transaction.namespace(holder.client.namespace_name());
+        if view.check_holder(&holder.key, &holder.id).await? {
+            return Ok(());
         }
-        self.holder.check(transaction).await
+        Err(holder.lose())
     }
 
     /// Makes the lock expire after `ttl` from now. The token stays.
@@ -210,27 +210,25 @@ impl Lock {
     /// Fails like [`Lock::extend`].
     pub async fn release(&self) -> Result<()> {
         self.holder.end_lease();
-        let release = |transaction: Transaction| async move {
-            self.check(&transaction).await?;
-            transaction.delete(&self.holder.key);
-            Ok(())
-        };
+        let delete = Batch::new().delete(&self.holder.key);
         let client = self.holder.client.untraced();
         let span = self.holder.client.span("release_lock");
-        span.run(|| client.transact(release)).await
+        span.run(|| self.holder.write_if_held(&client, delete))
+            .await
     }
 }
 
 impl Holder {
-    fn new(client: &Client, key: Vec<u8>, id: String, lease: Lease) -> Self {
+    /// Creates a holder that has no lease yet.
+    fn new(client: &Client, key: Vec<u8>) -> Self {
+        // A lease runs while a request is in a queue, so the requests of a lock do not queue behind new calls.
         let mut client = client.following_up();
-        client.queue = None;
         client.transport.settings.gives_way = false;
         Self {
             client,
             key,
-            id,
-            lease: watch::Sender::new(lease),
+            id: unique_id(),
+            lease: watch::Sender::new(Lease::starting_now(Duration::ZERO)),
             extending: Mutex::default(),
         }
     }
@@ -239,29 +237,25 @@ impl Holder {
         self.lease.send_modify(|lease| lease.ttl = Duration::ZERO);
     }
 
-    async fn check(&self, transaction: &Transaction) -> Result<()> {
-        if transaction
-            .get_lock(&self.key)
-            .await?
-            .is_some_and(|entry| entry.value == self.id)
-        {
-            return Ok(());
-        }
-        // End the lease only if the read was current. A snapshot may date from before the lock was taken.
-        if transaction.client.at.is_none() {
-            self.end_lease();
-        }
+    /// Records that the key no longer has this holder, and returns the error that says so.
+    fn lose(&self) -> Error {
+        self.end_lease();
         let detail = format!("the lock {} is no longer held", self.key.escape_ascii());
-        Err(Error::new(ErrorKind::LockLost, detail))
+        Error::new(ErrorKind::LockLost, detail)
+    }
+
+    async fn write_if_held(&self, client: &Client, write: Batch) -> Result<()> {
+        let check = Batch::new().check_value(&self.key, &self.id);
+        match client.batch(check.followed_by(write)).await {
+            Err(error) if error.code() == Some(Code::ConditionFailed) => Err(self.lose()),
+            outcome => outcome.map(drop),
+        }
     }
 
     async fn rewrite(&self, client: &Client, ttl: Duration) -> Result<()> {
-        let rewrite = |transaction: Transaction| async move {
-            self.check(&transaction).await?;
-            transaction.put_with_ttl(&self.key, self.id.clone(), ttl);
-            Ok(())
-        };
-        client.transact(rewrite).await
+        let options = PutOptions::default().with_ttl(ttl);
+        let put = Batch::new().put_with(&self.key, &self.id, &options);
+        self.write_if_held(client, put).await
     }
 
     async fn extend(&self, client: &Client, ttl: Duration) -> Result<()> {

@@ -10,13 +10,29 @@ use firn_api::http::{
 };
 use firn_api::status::StatusReply;
 use firn_api::text;
+use firn_api::top::TopReply;
 use http::Method;
+use serde::de::DeserializeOwned;
 
 use crate::client::{Client, Query, encode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::transport::{ApiRequest, ApiResponse};
 
 impl Client {
+    /// Sends a request that administers the store, and decodes the response.
+    pub(crate) async fn ask_store<T: DeserializeOwned>(
+        &self,
+        operation: &'static str,
+        call: ApiRequest,
+    ) -> Result<T> {
+        self.json(self.store_span(operation), call).await
+    }
+
+    /// Like [`Client::ask_store`], and ignores the response.
+    pub(crate) async fn tell_store(&self, operation: &'static str, call: ApiRequest) -> Result<()> {
+        self.call(self.store_span(operation), call).await.map(drop)
+    }
+
     /// Succeeds if the server is ready to serve requests. Needs no credentials.
     ///
     /// ```
@@ -47,12 +63,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn users(&self) -> Result<Vec<UserReply>> {
-        let reply: UsersReply = self
-            .json(
-                self.store_span("users"),
-                ApiRequest::new(Method::GET, "/v1/users".into()),
-            )
-            .await?;
+        let call = ApiRequest::new(Method::GET, "/v1/users".into());
+        let reply: UsersReply = self.ask_store("users", call).await?;
         Ok(reply.users)
     }
 
@@ -103,7 +115,7 @@ impl Client {
         };
         let mut call = ApiRequest::new(Method::PUT, access_target("users", user));
         call.body = encode(&change)?;
-        self.json(self.store_span("create_token"), call).await
+        self.ask_store("create_token", call).await
     }
 
     /// Deletes a user. Succeeds if the user does not exist.
@@ -121,9 +133,7 @@ impl Client {
     pub async fn delete_user(&self, name: &str) -> Result<()> {
         let mut call = ApiRequest::new(Method::DELETE, access_target("users", name));
         call.idempotent = true;
-        self.call(self.store_span("delete_user"), call)
-            .await
-            .map(drop)
+        self.tell_store("delete_user", call).await
     }
 
     /// Lists the permissions of each role.
@@ -138,12 +148,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn roles(&self) -> Result<BTreeMap<String, Vec<String>>> {
-        let reply: RolesReply = self
-            .json(
-                self.store_span("roles"),
-                ApiRequest::new(Method::GET, "/v1/roles".into()),
-            )
-            .await?;
+        let call = ApiRequest::new(Method::GET, "/v1/roles".into());
+        let reply: RolesReply = self.ask_store("roles", call).await?;
         Ok(reply.roles)
     }
 
@@ -163,7 +169,7 @@ impl Client {
         call.idempotent = true;
         let grants = grants.to_vec();
         call.body = encode(&RoleBody { grants })?;
-        self.call(self.store_span("set_role"), call).await.map(drop)
+        self.tell_store("set_role", call).await
     }
 
     /// Deletes a role. Succeeds if the role does not exist.
@@ -181,9 +187,7 @@ impl Client {
     pub async fn delete_role(&self, name: &str) -> Result<()> {
         let mut call = ApiRequest::new(Method::DELETE, access_target("roles", name));
         call.idempotent = true;
-        self.call(self.store_span("delete_role"), call)
-            .await
-            .map(drop)
+        self.tell_store("delete_role", call).await
     }
 
     /// Returns the engine's gauges and counters.
@@ -197,11 +201,23 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn stats(&self) -> Result<StatsReply> {
-        self.json(
-            self.store_span("stats"),
-            ApiRequest::new(Method::GET, "/v1/admin/stats".into()),
-        )
-        .await
+        let call = ApiRequest::new(Method::GET, "/v1/admin/stats".into());
+        self.ask_store("stats", call).await
+    }
+
+    /// Returns the keys with the most conflicts, and the load by user and namespace, in up to `limit` rows each.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// assert!(client.top(20).await?.conflicts.is_empty());
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like [`Client::get`].
+    pub async fn top(&self, limit: u64) -> Result<TopReply> {
+        let call = ApiRequest::new(Method::GET, format!("/v1/admin/top?limit={limit}"));
+        self.ask_store("top", call).await
     }
 
     /// Flushes memtables to SSTables.
@@ -217,12 +233,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn flush(&self) -> Result<()> {
-        self.call(
-            self.store_span("flush"),
-            ApiRequest::new(Method::POST, "/v1/admin/flush".into()),
-        )
-        .await
-        .map(drop)
+        let call = ApiRequest::new(Method::POST, "/v1/admin/flush".into());
+        self.tell_store("flush", call).await
     }
 
     /// Compacts a range of this client's namespace. A bound of `None` leaves that side unbounded.
@@ -245,7 +257,7 @@ impl Client {
         query.add_bytes("start", start);
         query.add_bytes("end", end);
         let call = ApiRequest::new(Method::POST, query.append_to("/v1/admin/compact".into()));
-        self.call(self.store_span("compact"), call).await.map(drop)
+        self.tell_store("compact", call).await
     }
 
     /// Creates a checkpoint on the server's disk and returns its path on the server.
@@ -264,7 +276,7 @@ impl Client {
         call.body = encode(&CheckpointBody {
             name: name.map(str::to_owned),
         })?;
-        let reply: CheckpointReply = self.json(self.store_span("checkpoint"), call).await?;
+        let reply: CheckpointReply = self.ask_store("checkpoint", call).await?;
         Ok(reply.path)
     }
 
@@ -280,11 +292,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`].
     pub async fn copy(&self) -> Result<CopyReply> {
-        self.json(
-            self.store_span("copy"),
-            ApiRequest::new(Method::POST, "/v1/admin/copies".into()),
-        )
-        .await
+        let call = ApiRequest::new(Method::POST, "/v1/admin/copies".into());
+        self.ask_store("copy", call).await
     }
 
     /// Reads a byte range of at most 16 MiB from one file of a temporary checkpoint.
@@ -323,9 +332,7 @@ impl Client {
         let path = format!("/v1/admin/copies/{copy}");
         let mut call = ApiRequest::new(Method::DELETE, path);
         call.stays_on_node = true;
-        self.call(self.store_span("forget_copy"), call)
-            .await
-            .map(drop)
+        self.tell_store("forget_copy", call).await
     }
 
     /// Makes the server verify every checksum and invariant.
@@ -340,11 +347,8 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::get`]. Corruption is reported in the reply, not as an error.
     pub async fn verify(&self) -> Result<VerifyReply> {
-        self.json(
-            self.store_span("verify"),
-            ApiRequest::new(Method::POST, "/v1/admin/verify".into()),
-        )
-        .await
+        let call = ApiRequest::new(Method::POST, "/v1/admin/verify".into());
+        self.ask_store("verify", call).await
     }
 
     /// Returns the cluster status as seen by the server.
@@ -359,11 +363,8 @@ impl Client {
     /// # Errors
     /// The server is not a cluster node. Otherwise fails like [`Client::get`].
     pub async fn cluster(&self) -> Result<ClusterReply> {
-        self.json(
-            self.store_span("cluster"),
-            ApiRequest::new(Method::GET, self.cluster_target("cluster")),
-        )
-        .await
+        let call = ApiRequest::new(Method::GET, self.cluster_target("cluster"));
+        self.ask_store("cluster", call).await
     }
 
     /// Returns the health of the cluster's members, as seen by the server, and of the server's background tasks.
@@ -378,11 +379,8 @@ impl Client {
     /// # Errors
     /// The server runs a release without this route. Otherwise fails like [`Client::get`].
     pub async fn status(&self) -> Result<StatusReply> {
-        self.json(
-            self.store_span("status"),
-            ApiRequest::new(Method::GET, self.cluster_target("status")),
-        )
-        .await
+        let call = ApiRequest::new(Method::GET, self.cluster_target("status"));
+        self.ask_store("status", call).await
     }
 
     /// Returns a client whose requests about a cluster, its health and its members are answered by the leader of
@@ -506,7 +504,7 @@ impl Client {
     /// A member is unreachable or does not support the version. Otherwise fails like [`Client::promote`].
     pub async fn upgrade(&self) -> Result<u16> {
         let call = ApiRequest::new(Method::POST, "/v1/cluster/upgrade".into());
-        let reply: UpgradeReply = self.json(self.store_span("upgrade"), call).await?;
+        let reply: UpgradeReply = self.ask_store("upgrade", call).await?;
         Ok(reply.level)
     }
 
@@ -526,8 +524,7 @@ impl Client {
     /// Fails like [`Client::promote`].
     pub async fn check_replicas(&self) -> Result<u64> {
         let call = ApiRequest::new(Method::POST, self.cluster_target("cluster/check"));
-        let reply: firn_api::status::CheckProgress =
-            self.json(self.store_span("check_replicas"), call).await?;
+        let reply: firn_api::status::CheckProgress = self.ask_store("check_replicas", call).await?;
         Ok(reply.id)
     }
 }

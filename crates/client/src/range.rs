@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use crate::backoff::pause_after;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::scan::{Scan, ScanEntry, ScanOptions};
+use crate::scan::{Page, Scan, ScanEntry, ScanOptions};
 use crate::watch::{Watch, WatchOptions};
 
 /// The entries of a range at one instant.
@@ -97,6 +97,24 @@ impl Client {
         self.namespace(&snapshot.namespace)
             .watch(options)
             .resume(&snapshot.watch_token)
+    }
+
+    /// Reads one page of up to `options.limit` entries, with one request: the first page, or the one to which a cursor
+    /// leads. A cursor is valid in any process, for the same bounds and direction.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// client.batch(firn_client::Batch::new().put("a", "1").put("b", "2")).await?;
+    /// let options = firn_client::ScanOptions::default().limit(1);
+    /// let first = client.page(options.clone(), None).await?;
+    /// assert_eq!(client.page(options, first.next_cursor.as_deref()).await?.entries[0].key, "b");
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// `invalid_cursor` if the cursor is damaged or of another range. Otherwise fails like [`Client::get`].
+    pub async fn page(&self, options: ScanOptions, cursor: Option<&str>) -> Result<Page> {
+        self.scan(options).page_at(cursor).await
     }
 
     /// Counts the keys of a range on the server, up to its limit.

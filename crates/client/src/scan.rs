@@ -11,16 +11,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::http::{
     EntryBody, KV_CURSOR, NDJSON, PREFER, PREFER_LAST_PAGE, PREFER_NO_WATCH_TOKEN, StreamEnd,
-    WatchLine, bytes_member,
+    WatchLine,
 };
 use http::Method;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, Query};
+use crate::client::{Client, Query, member};
 use crate::error::{Error, ErrorKind, Result};
 use crate::held_snapshot::HeldSnapshot;
-use crate::key::{IntoKey, LOCK_QUEUE_SUFFIX, earlier_end};
+use crate::key::{IntoKey, earlier_end};
 use crate::lines::Lines;
 use crate::routes::RouteKey;
 use crate::task::Task;
@@ -164,12 +164,25 @@ impl ScanEntry {
     }
 }
 
+/// The result of [`Client::page`]. Its cursors hold no state on the server, so they can be handed to visitors.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Page {
+    /// The entries, in the order of the range.
+    pub entries: Vec<ScanEntry>,
+    /// Leads to the next page. `None` on the last one.
+    pub next_cursor: Option<String>,
+    /// Leads to the previous page. `None` on the first one.
+    pub previous_cursor: Option<String>,
+}
+
 /// The reply to a request for a page or a count.
 #[derive(Deserialize)]
-struct Page {
+struct PageReply {
     entries: Vec<EntryBody>,
     count: u64,
     next_cursor: Option<String>,
+    previous_cursor: Option<String>,
     snapshot: Option<String>,
     watch_token: Option<String>,
     fingerprint: Option<String>,
@@ -191,7 +204,7 @@ pub struct Scan {
     done: bool,
     kind: Option<String>,
     /// The last key of the previous page. Its owner probably has the next page.
-    last_key: Option<Vec<u8>>,
+    last_key: Option<Bytes>,
     /// Whether all pages come from one snapshot.
     holds_snapshot: bool,
     held: Option<HeldSnapshot>,
@@ -280,8 +293,22 @@ impl Scan {
         query.add("count_only", Some("true".into()));
         let mut call = ApiRequest::new(Method::GET, query.append_to(self.client.target("range")));
         call.route = self.route();
-        let page: Page = self.client.json(self.client.span("count"), call).await?;
+        let page: PageReply = self.client.json(self.client.span("count"), call).await?;
         Ok(page.count)
+    }
+
+    /// Reads the page at a cursor, or else the first one.
+    pub(crate) async fn page_at(mut self, cursor: Option<&str>) -> Result<Page> {
+        self.cursor = cursor.map(str::to_owned);
+        let mut query = self.query();
+        query.add("both_ways", Some("true".into()));
+        let call = self.request(query, self.left.or(self.options.page), false);
+        let page: PageReply = self.client.json(self.client.span("page"), call).await?;
+        Ok(Page {
+            entries: page.entries.into_iter().map(read).collect::<Result<_>>()?,
+            next_cursor: page.next_cursor,
+            previous_cursor: page.previous_cursor,
+        })
     }
 
     /// Reads the whole range from one snapshot. An error then ends the scan, because resuming would need a newer
@@ -483,7 +510,7 @@ impl Scan {
         })));
     }
 
-    async fn next_page(&self, span: CallSpan) -> Result<Page> {
+    async fn next_page(&self, span: CallSpan) -> Result<PageReply> {
         let limit = match (self.options.page, self.left) {
             (Some(page), Some(left)) => Some(page.min(left)),
             // Cap the page at the default size, so that a large limit does not request a larger page.
@@ -492,60 +519,46 @@ impl Scan {
         };
         let may_be_only_page = limit.is_some() && limit == self.left && self.cursor.is_none();
         let is_one_snapshot = (self.holds_snapshot || self.snapshot) && self.client.at.is_none();
-        let is_full = |page: &Page| {
-            let visible = page.entries.iter().filter(|body| !is_lock_queue(body));
-            Some(visible.count() as u64) == limit
-        };
         if !is_one_snapshot || (may_be_only_page && !self.wants_watch_token) {
             let call = self.request(self.query(), limit, false);
-            let page: Page = self.client.json(span.clone(), call).await?;
-            // A single page is consistent without a held snapshot. It is enough if it is complete, but large values or
-            // hidden lock queues can leave it short of `limit`.
-            if !is_one_snapshot || page.next_cursor.is_none() || is_full(&page) {
-                return Ok(page);
-            }
-        } else if may_be_only_page {
-            let mut call = self.snapshot_request(limit);
-            call.headers.push((PREFER, PREFER_LAST_PAGE.into()));
-            let page: Page = self.client.json(span.clone(), call).await?;
-            // With `PREFER_LAST_PAGE`, a page that reaches `limit` has no cursor. If a hidden lock queue took one of
-            // its entries, the scan could not continue, so the page is requested again below.
-            if is_full(&page) || Some(page.count) != limit {
+            let page: PageReply = self.client.json(span.clone(), call).await?;
+            // A single page is consistent without a held snapshot. It is enough if it is complete, but large values can
+            // leave it short of `limit`.
+            let is_full = Some(page.entries.len() as u64) == limit;
+            if !is_one_snapshot || page.next_cursor.is_none() || is_full {
                 return Ok(page);
             }
         }
-        self.client.json(span, self.snapshot_request(limit)).await
-    }
-
-    fn snapshot_request(&self, limit: Option<u64>) -> ApiRequest {
         let mut call = self.request(self.query(), limit, true);
         call.opens_snapshot = self.cursor.is_none();
         if !self.wants_watch_token {
             call.headers.push((PREFER, PREFER_NO_WATCH_TOKEN.into()));
+        } else if may_be_only_page {
+            call.headers.push((PREFER, PREFER_LAST_PAGE.into()));
         }
-        call
+        self.client.json(span, call).await
     }
 
     async fn fetch(&mut self) -> Result<()> {
         self.requested_at = Instant::now();
         let span = self.span();
-        let mut page = self.next_page(span).await?;
+        let page = self.next_page(span).await?;
         self.client = self.client.following_up();
         if let Some(fingerprints) = &mut self.fingerprints {
             let missing = || Error::new(ErrorKind::Protocol, "the page has no fingerprint");
             fingerprints.push(page.fingerprint.ok_or_else(missing)?);
         }
-        self.watch_token = page.watch_token.filter(|_| self.wants_watch_token);
+        if self.wants_watch_token && page.watch_token.is_some() {
+            self.watch_token = page.watch_token;
+        }
         if let Some(held) = &mut self.held {
             held.id = page.snapshot;
         } else {
             self.held = page.snapshot.map(|id| HeldSnapshot::new(&self.client, id));
         }
         if let Some(EntryBody { key, key_b64, .. }) = page.entries.last() {
-            let key = bytes_member("key", key.as_deref(), key_b64.as_deref());
-            self.last_key = key.ok().flatten();
+            self.last_key = member("key", key.clone(), key_b64.clone())?;
         }
-        page.entries.retain(|body| !is_lock_queue(body));
         if let Some(left) = &mut self.left {
             *left = left.saturating_sub(page.entries.len() as u64);
         }
@@ -561,26 +574,7 @@ impl Scan {
     }
 }
 
-fn is_lock_queue(body: &EntryBody) -> bool {
-    if let Some(key) = &body.key {
-        return key.as_bytes().ends_with(LOCK_QUEUE_SUFFIX);
-    }
-    let key = bytes_member("key", None, body.key_b64.as_deref());
-    key.ok()
-        .flatten()
-        .is_some_and(|key| key.ends_with(LOCK_QUEUE_SUFFIX))
-}
-
 fn read(body: EntryBody) -> Result<ScanEntry> {
-    let member = |name, text: Option<String>, b64: Option<String>| {
-        // Convert the string to bytes without copying.
-        match (text, b64) {
-            (Some(text), None) => Ok(Some(Bytes::from(text))),
-            (text, b64) => bytes_member(name, text.as_deref(), b64.as_deref())
-                .map(|bytes| bytes.map(Bytes::from))
-                .map_err(|e| Error::new(ErrorKind::Protocol, e)),
-        }
-    };
     let missing = || Error::new(ErrorKind::Protocol, "a range entry has no key or version");
     Ok(ScanEntry {
         key: member("key", body.key, body.key_b64)?.ok_or_else(missing)?,

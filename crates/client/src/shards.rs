@@ -40,7 +40,7 @@ impl Client {
     /// The store is not sharded. Otherwise fails like [`Client::get`].
     pub async fn shards(&self) -> Result<ShardStatus> {
         let call = ApiRequest::new(Method::GET, "/v1/shards".into());
-        self.json(self.store_span("shards"), call).await
+        self.ask_store("shards", call).await
     }
 
     /// Returns the shard that owns a key of this client's namespace.
@@ -58,10 +58,7 @@ impl Client {
         query.add("ns", Some(self.namespace_name().into()));
         query.add_bytes("key", Some(key.as_key()));
         let call = ApiRequest::new(Method::GET, query.append_to("/v1/shards/owner".into()));
-        Ok(self
-            .json::<Owner>(self.store_span("key_owner"), call)
-            .await?
-            .shard)
+        Ok(self.ask_store::<Owner>("key_owner", call).await?.shard)
     }
 
     /// Makes the server's cluster shard 0 of a sharded store. This changes some guarantees.
@@ -75,11 +72,8 @@ impl Client {
     /// # Errors
     /// The server is not a cluster node. Otherwise fails like [`Client::get`].
     pub async fn enable_shards(&self) -> Result<ShardStatus> {
-        self.json(
-            self.store_span("enable_shards"),
-            repeatable("enable", &json!({})),
-        )
-        .await
+        let call = repeatable("enable", &json!({}));
+        self.ask_store("enable_shards", call).await
     }
 
     /// Makes a store that has only shard 0 an ordinary cluster again.
@@ -95,9 +89,7 @@ impl Client {
     /// The store has other shards, or needs a repair. Otherwise fails like [`Client::shards`].
     pub async fn disable_shards(&self) -> Result<()> {
         let call = repeatable("disable", &json!({}));
-        self.call(self.store_span("disable_shards"), call)
-            .await
-            .map(drop)
+        self.tell_store("disable_shards", call).await
     }
 
     /// Switches the balancer on or off, and returns its state.
@@ -112,7 +104,7 @@ impl Client {
     /// Fails like [`Client::shards`].
     pub async fn set_balancing(&self, enabled: bool) -> Result<Balancer> {
         let call = repeatable("balance", &json!({ "enabled": enabled }));
-        self.json(self.store_span("set_balancing"), call).await
+        self.ask_store("set_balancing", call).await
     }
 
     /// Removes a shard that is lost for good, and repairs the store. Its keys are lost. The reply lists the changes.
@@ -135,7 +127,7 @@ impl Client {
         );
         // Retry only a dry run. The retry of a real removal would not list the changes that the first attempt has made.
         call.idempotent = dry_run;
-        self.json(self.store_span("force_remove_shard"), call).await
+        self.ask_store("force_remove_shard", call).await
     }
 
     /// Gives every key one owner after a recovery, and resumes the suspended shards. The reply lists the changes, and
@@ -152,7 +144,7 @@ impl Client {
     /// Fails like [`Client::shards`].
     pub async fn repair_shards(&self) -> Result<ShardCheck> {
         let call = ApiRequest::new(Method::POST, "/v1/shards/repair".into());
-        self.json(self.store_span("repair_shards"), call).await
+        self.ask_store("repair_shards", call).await
     }
 
     /// Adds the empty cluster that has a node with the HTTP address `address`, and returns the new shard. For a cluster
@@ -171,7 +163,7 @@ impl Client {
     /// [`Client::shards`].
     pub async fn add_shard(&self, address: &str) -> Result<ShardSummary> {
         let call = repeatable("add", &json!({ "address": address }));
-        self.json(self.store_span("add_shard"), call).await
+        self.ask_store("add_shard", call).await
     }
 
     /// Removes a shard that owns no keys.
@@ -187,7 +179,7 @@ impl Client {
     /// The shard is shard 0 or is still in use. Otherwise fails like [`Client::shards`].
     pub async fn remove_shard(&self, shard: u16) -> Result<ShardStatus> {
         let call = repeatable("remove", &json!({ "shard": shard }));
-        self.json(self.store_span("remove_shard"), call).await
+        self.ask_store("remove_shard", call).await
     }
 
     /// Starts jobs that move all ranges of a shard to other shards, and returns them.
@@ -203,10 +195,7 @@ impl Client {
     /// There is no other shard. Otherwise fails like [`Client::shards`].
     pub async fn drain_shard(&self, shard: u16) -> Result<Vec<MoveJob>> {
         let call = repeatable("drain", &json!({ "shard": shard }));
-        Ok(self
-            .json::<Jobs>(self.store_span("drain_shard"), call)
-            .await?
-            .jobs)
+        Ok(self.ask_store::<Jobs>("drain_shard", call).await?.jobs)
     }
 
     /// Starts a job that moves the keys of this client's namespace from `start` (inclusive) to `end` (exclusive) to
@@ -228,7 +217,7 @@ impl Client {
         query.add_bytes("end", end);
         query.add("to", Some(to.to_string()));
         let call = ApiRequest::new(Method::POST, query.append_to("/v1/shards/moves".into()));
-        self.json(self.store_span("start_move"), call).await
+        self.ask_store("start_move", call).await
     }
 
     /// Lists the unfinished move jobs and the most recent finished ones, oldest first.
@@ -244,10 +233,7 @@ impl Client {
     /// Fails like [`Client::shards`].
     pub async fn move_jobs(&self) -> Result<Vec<MoveJob>> {
         let call = ApiRequest::new(Method::GET, "/v1/shards/moves".into());
-        Ok(self
-            .json::<Jobs>(self.store_span("move_jobs"), call)
-            .await?
-            .jobs)
+        Ok(self.ask_store::<Jobs>("move_jobs", call).await?.jobs)
     }
 
     /// Stops a move job after its current piece. The keys that it has moved stay with their new owner.
@@ -263,7 +249,7 @@ impl Client {
     /// There is no such job. Otherwise fails like [`Client::shards`].
     pub async fn cancel_move(&self, job: u64) -> Result<MoveJob> {
         let call = repeatable("cancel", &json!({ "job": job }));
-        self.json(self.store_span("cancel_move"), call).await
+        self.ask_store("cancel_move", call).await
     }
 
     /// Verifies that each key has exactly one owner, that no shard has keys of others, and that the catalogs are equal.
@@ -278,10 +264,7 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::shards`]. Problems are reported in the reply, not as an error.
     pub async fn check_shards(&self) -> Result<ShardCheck> {
-        self.json(
-            self.store_span("check_shards"),
-            repeatable("check", &json!({})),
-        )
-        .await
+        let call = repeatable("check", &json!({}));
+        self.ask_store("check_shards", call).await
     }
 }

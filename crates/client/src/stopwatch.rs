@@ -30,10 +30,13 @@ impl Stopwatch {
         self.monotonic.elapsed().max(wall)
     }
 
-    /// The wall clock at the start, in Unix milliseconds.
-    pub(crate) fn unix_ms(&self) -> u64 {
-        let time = self.wall.duration_since(SystemTime::UNIX_EPOCH);
-        time.unwrap_or_default().as_millis() as u64
+    /// Moves the start forward by `time`, but not beyond the present.
+    pub(crate) fn later_by(self, time: Duration) -> Self {
+        let time = time.min(self.monotonic.elapsed());
+        Self {
+            monotonic: self.monotonic + time,
+            wall: self.wall + time,
+        }
     }
 
     #[cfg(test)]

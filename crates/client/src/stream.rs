@@ -40,9 +40,15 @@ impl<S: Unpin, T> Stream for Items<S, T> {
             return Poll::Pending;
         };
         this.next = None;
-        // Drop the source at the end of the stream. Keep it after an error, so that the caller can retry.
-        this.source = item.is_some().then_some(source);
+        this.source = Some(source);
         Poll::Ready(item)
+    }
+}
+
+impl Items<Scan, ScanEntry> {
+    /// Returns [`Scan::watch_token`], once the stream has yielded an item or has ended, and while it awaits no other.
+    pub fn watch_token(&self) -> Option<&str> {
+        self.source.as_ref()?.watch_token()
     }
 }
 

@@ -6,181 +6,138 @@
 
 pub(crate) mod queue;
 mod runs;
+mod state;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
 
-use crate::batch::Batch;
-use crate::client::{Client, Condition, Entry, PutOptions};
+use crate::batch::{Batch, BatchResults};
+use crate::client::{Client, Entry, PutOptions};
 use crate::error::{Error, Result};
 use crate::key::AsKey;
 use crate::scan::{ScanEntry, ScanOptions};
 use crate::task::locked;
-use crate::transaction::queue::Footprint;
 pub(crate) use crate::transaction::runs::Runs;
-
-/// The version that a read reports for the transaction's own uncommitted writes.
-const UNCOMMITTED: u64 = 0;
-
-#[derive(Debug)]
-struct Put {
-    value: Bytes,
-    ttl: Option<Duration>,
-    is_document: bool,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    /// The keys that were read, with their entries. `None` for a key that did not exist.
-    reads: BTreeMap<Bytes, Option<Entry>>,
-    /// The keys in `reads` that are locks. A new version of such a key is no conflict if its value, the holder, is the
-    /// same.
-    locks: BTreeSet<Bytes>,
-    /// Each range that was read, with its fingerprints.
-    ranges: Vec<(ScanOptions, Vec<String>)>,
-    /// The error of a failed read from this run's snapshot. It is kept here because the caller's function may swallow
-    /// it.
-    snapshot_failure: Option<Error>,
-    /// The buffered writes. `None` for a delete.
-    writes: BTreeMap<Bytes, Option<Put>>,
-}
-
-impl State {
-    fn footprint(&self, namespace: &str) -> Footprint {
-        Footprint {
-            namespace: namespace.to_owned(),
-            keys: self.reads.keys().cloned().collect(),
-            ranges: self.ranges.iter().map(|(range, _)| range.clone()).collect(),
-            writes: self.writes.keys().cloned().collect(),
-        }
-    }
-
-    /// Describes, for an error message, the key or the range that operation `index` of [`State::to_batch`] checks.
-    fn describe_check(&self, index: usize) -> String {
-        if let Some(key) = self.reads.keys().nth(index) {
-            return format!("the key {}", key.escape_ascii());
-        }
-        let mut pages = self
-            .ranges
-            .iter()
-            .flat_map(|(range, pages)| pages.iter().map(move |_| range));
-        let mut text = "a key".to_owned();
-        if let Some(range) = pages.nth(index - self.reads.len()) {
-            for (words, bound) in [
-                ("with the prefix", &range.prefix),
-                ("from", &range.start),
-                ("before", &range.end),
-            ] {
-                if let Some(bound) = bound {
-                    text += &format!(" {words} {}", bound.escape_ascii());
-                }
-            }
-        }
-        text
-    }
-
-    fn to_batch(&self) -> Batch {
-        let mut batch = Batch::new();
-        for (key, entry) in &self.reads {
-            let condition = entry
-                .as_ref()
-                .map_or(Condition::Absent, |entry| Condition::Version(entry.version));
-            batch = batch.check(key, condition);
-        }
-        for fingerprint in self.ranges.iter().flat_map(|(_, pages)| pages) {
-            batch = batch.check_range(fingerprint);
-        }
-        for (key, write) in &self.writes {
-            let Some(put) = write else {
-                batch = batch.delete(key);
-                continue;
-            };
-            let options = PutOptions {
-                ttl: put.ttl,
-                ..PutOptions::default()
-            };
-            batch = if put.is_document {
-                batch.put_json(key, &put.value, &options)
-            } else {
-                batch.put_with(key, &put.value, &options)
-            };
-        }
-        batch
-    }
-}
+use crate::transaction::state::{Base, OwnWrites, State, View};
 
 /// The handle through which the function passed to [`Client::transact`] reads and writes. It serves one run of the
-/// function, which must not keep it after returning. Reads see the transaction's own writes, with version 0 and no
-/// expiry time.
+/// function, which must not keep it after returning.
+///
+/// Writes take effect at the commit, in their order. Reads see the transaction's own puts, deletes and increments, with
+/// version 0 and no expiry time, but not the keys that it appends. The number that a write returns is its index in the
+/// results of [`Client::transact_results`]. For a put or a delete, ask [`Transaction::index_of`].
 #[derive(Debug)]
 pub struct Transaction {
-    pub(crate) client: Client,
+    /// The client of the namespace in which the transaction began. Only that namespace can have a snapshot.
+    home: Client,
+    namespace: String,
     state: Arc<Mutex<State>>,
 }
 
 impl Transaction {
+    /// Returns a handle of the same transaction for another namespace.
+    #[must_use]
+    pub fn namespace(&self, name: &str) -> Self {
+        Self {
+            home: self.home.clone(),
+            namespace: name.into(),
+            state: Arc::clone(&self.state),
+        }
+    }
+
+    fn is_home(&self) -> bool {
+        self.namespace == self.home.namespace_name()
+    }
+
+    fn reader(&self) -> Client {
+        let mut client = self.home.namespace(&self.namespace);
+        if !self.is_home() {
+            client.at = None;
+        }
+        client
+    }
+
+    fn with_view<T>(&self, function: impl FnOnce(&mut View) -> T) -> T {
+        function(locked(&self.state).view(&self.namespace))
+    }
+
     /// Reads a key. The transaction commits only if the key is then unchanged.
     ///
     /// # Errors
-    /// Fails like [`Client::get`].
+    /// The transaction has incremented a value that is no integer. Otherwise fails like [`Client::get`].
     pub async fn get(&self, key: impl AsKey) -> Result<Option<Entry>> {
-        let key = Bytes::copy_from_slice(key.as_key());
-        if let Some(write) = locked(&self.state).writes.get(&key) {
-            return Ok(write.as_ref().map(|put| Entry {
-                value: put.value.clone(),
-                version: UNCOMMITTED,
-                expires_at_ms: None,
-            }));
+        let key = key.as_key();
+        if self.with_view(|view| view.must_read(key)) {
+            let entry = self.reader().get(key).await;
+            self.record_read(key, entry.inspect_err(|error| self.record(error))?);
         }
-        if let Some(entry) = locked(&self.state).reads.get(&key) {
-            return Ok(entry.clone());
+        self.see(key)
+    }
+
+    /// Like [`Transaction::get`] for several keys, with one request.
+    ///
+    /// # Errors
+    /// Fails like [`Transaction::get`].
+    pub async fn multi_get<K: AsKey>(&self, keys: &[K]) -> Result<Vec<Option<Entry>>> {
+        let mut unread = Vec::from_iter(keys.iter().map(K::as_key));
+        self.with_view(|view| unread.retain(|key| view.must_read(key)));
+        if !unread.is_empty() {
+            let entries = self.reader().multi_get(&unread).await;
+            let entries = entries.inspect_err(|error| self.record(error))?;
+            for (key, entry) in unread.into_iter().zip(entries) {
+                self.record_read(key, entry);
+            }
         }
-        let entry = self
-            .client
-            .get(&key)
-            .await
-            .inspect_err(|error| self.record(error))?;
+        keys.iter().map(|key| self.see(key.as_key())).collect()
+    }
+
+    fn record_read(&self, key: &[u8], entry: Option<Entry>) {
+        let key = Bytes::copy_from_slice(key);
         // A concurrent read of the key may have finished first.
-        Ok(locked(&self.state)
-            .reads
-            .entry(key)
-            .or_insert(entry)
-            .clone())
+        self.with_view(|view| {
+            view.reads.entry(key).or_insert(entry);
+        });
+    }
+
+    fn see(&self, key: &[u8]) -> Result<Option<Entry>> {
+        let keys_only = false;
+        self.with_view(|view| view.see(key, view.reads.get(key).cloned().flatten(), keys_only))
     }
 
     /// Reads a range. The transaction commits only if the part that was read then has the same keys and versions.
     ///
     /// # Errors
-    /// Fails like [`Client::get`].
+    /// Fails like [`Transaction::get`].
     pub async fn range(&self, options: ScanOptions) -> Result<Vec<ScanEntry>> {
-        let mut merged = self.writes_in(&options);
-        let deletes = merged.values().filter(|entry| entry.is_none()).count();
-        let mut stored = options.clone();
-        stored.limit = options
-            .limit
-            .map(|limit| limit.saturating_add(deletes as u64));
-        let open = || {
-            self.client
-                .range(stored.clone())
-                .with_fingerprints()
-                .without_watch_token()
-        };
-        let (entries, scan) = self
-            .client
-            .read_to_end(&open, |_| true)
-            .await
-            .inspect_err(|error| self.record(error))?;
-        locked(&self.state)
-            .ranges
-            .push((stored, scan.fingerprints().to_vec()));
-        for entry in entries {
-            merged.entry(entry.key.clone()).or_insert(Some(entry));
+        let mut merged = BTreeMap::new();
+        for entry in self.read_stored(&options).await? {
+            let stored = Entry {
+                value: entry.value,
+                version: entry.version,
+                expires_at_ms: entry.expires_at_ms,
+            };
+            merged.insert(entry.key, Some(stored));
         }
-        let mut entries: Vec<ScanEntry> = merged.into_values().flatten().collect();
+        let mut state = locked(&self.state);
+        let view = state.view(&self.namespace);
+        for key in view.written.keys().filter(|key| options.contains(key)) {
+            merged.entry(key.clone()).or_default();
+        }
+        let mut entries = Vec::new();
+        for (key, stored) in merged {
+            if let Some(entry) = view.see(&key, stored, options.keys_only)? {
+                entries.push(ScanEntry {
+                    key,
+                    value: entry.value,
+                    version: entry.version,
+                    expires_at_ms: entry.expires_at_ms,
+                });
+            }
+        }
         if options.reverse {
             entries.reverse();
         }
@@ -190,87 +147,186 @@ impl Transaction {
         Ok(entries)
     }
 
-    /// Like [`Transaction::get`], but a later write of the same value is no conflict.
-    pub(crate) async fn get_lock(&self, key: &[u8]) -> Result<Option<Entry>> {
-        locked(&self.state)
-            .locks
-            .insert(Bytes::copy_from_slice(key));
-        self.get(key).await
+    /// Reads so many stored entries that the limit is reached without those that the transaction has deleted.
+    async fn read_stored(&self, options: &ScanOptions) -> Result<Vec<ScanEntry>> {
+        let client = self.reader();
+        let mut part = options.clone();
+        loop {
+            let open = || {
+                let scan = client.range(part.clone());
+                scan.with_fingerprints().without_watch_token()
+            };
+            let read = client.read_to_end(&open, |_| true).await;
+            let (mut entries, scan) = read.inspect_err(|error| self.record(error))?;
+            let count = entries.len() as u64;
+            let mut state = locked(&self.state);
+            let view = state.view(&self.namespace);
+            entries.retain(|entry| !matches!(view.base_of(&entry.key), Base::Deleted));
+            if part.limit != Some(count) || Some(entries.len() as u64) >= options.limit {
+                view.ranges.push((part, scan.fingerprints().to_vec()));
+                return Ok(entries);
+            }
+            part.limit = Some(count * 2);
+        }
+    }
+
+    /// Returns whether the lock `key` has this holder now. If so, the transaction commits only while it has.
+    pub(crate) async fn check_holder(&self, key: &[u8], holder: &str) -> Result<bool> {
+        let mut client = self.reader();
+        // A snapshot may date from before the lock was taken.
+        client.at = None;
+        let entry = client.get(key).await?;
+        let is_held = entry.is_some_and(|entry| entry.value == holder);
+        if is_held {
+            let key = Bytes::copy_from_slice(key);
+            self.with_view(|view| view.locks.insert(key, holder.into()));
+        }
+        Ok(is_held)
     }
 
     fn record(&self, error: &Error) {
-        if self.client.at.is_some() && error.code() == Some(Code::SnapshotExpired) {
+        if self.home.at.is_some() && error.code() == Some(Code::SnapshotExpired) {
             locked(&self.state).snapshot_failure = Some(error.clone());
         }
     }
 
-    /// The transaction's own writes in a range. `None` is a delete.
-    fn writes_in(&self, range: &ScanOptions) -> BTreeMap<Bytes, Option<ScanEntry>> {
-        let mut writes = BTreeMap::new();
-        for (key, write) in &locked(&self.state).writes {
-            if !range.contains(key) {
-                continue;
-            }
-            let entry = write.as_ref().map(|put| ScanEntry {
-                key: key.clone(),
-                value: if range.keys_only {
-                    Bytes::new()
-                } else {
-                    put.value.clone()
-                },
-                version: UNCOMMITTED,
-                expires_at_ms: None,
-            });
-            writes.insert(key.clone(), entry);
-        }
-        writes
-    }
-
-    /// Writes a key at the commit.
+    /// Writes a key.
     pub fn put(&self, key: impl AsKey, value: impl Into<Bytes>) {
-        let put = Put {
-            value: value.into(),
-            ttl: None,
-            is_document: false,
-        };
-        self.write(key.as_key(), Some(put));
+        let value = value.into();
+        let op = Batch::new().put(key.as_key(), &value);
+        self.overwrite(key.as_key(), op, Base::Put(value));
     }
 
     /// Writes a key with a time to live, which counts from the commit.
     pub fn put_with_ttl(&self, key: impl AsKey, value: impl Into<Bytes>, ttl: Duration) {
-        let put = Put {
-            value: value.into(),
-            ttl: Some(ttl),
-            is_document: false,
-        };
-        self.write(key.as_key(), Some(put));
+        let value = value.into();
+        let options = PutOptions::default().with_ttl(ttl);
+        let op = Batch::new().put_with(key.as_key(), &value, &options);
+        self.overwrite(key.as_key(), op, Base::Put(value));
     }
 
-    /// Writes a JSON document, given as its text, at the commit.
+    /// Writes a JSON document, given as its text.
     pub fn put_json(&self, key: impl AsKey, json: impl Into<Bytes>, ttl: Option<Duration>) {
-        let put = Put {
-            value: json.into(),
+        let json = json.into();
+        let options = PutOptions {
             ttl,
-            is_document: true,
+            ..PutOptions::default()
         };
-        self.write(key.as_key(), Some(put));
+        let op = Batch::new().put_json(key.as_key(), &json, &options);
+        self.overwrite(key.as_key(), op, Base::Put(json));
     }
 
-    /// Deletes a key at the commit.
+    /// Deletes a key.
     pub fn delete(&self, key: impl AsKey) {
-        self.write(key.as_key(), None);
+        let key = key.as_key();
+        self.overwrite(key, Batch::new().delete(key), Base::Deleted);
     }
 
-    fn write(&self, key: &[u8], put: Option<Put>) {
-        locked(&self.state)
-            .writes
-            .insert(Bytes::copy_from_slice(key), put);
+    /// Returns the index of the transaction's last write of a key, unless a range delete has followed it.
+    pub fn index_of(&self, key: impl AsKey) -> Option<usize> {
+        let key = key.as_key();
+        self.with_view(|view| view.written.get(key).map(|own| own.index))
+    }
+
+    /// Like [`Batch::increment`]. It reads nothing, and so causes no conflict.
+    pub fn increment(&self, key: impl AsKey, by: i64) -> usize {
+        let key = key.as_key();
+        self.update(key, Batch::new().increment(key, by), Some(by))
+    }
+
+    /// Like [`Batch::append`]. It reads nothing, and so causes no conflict.
+    pub fn append(
+        &self,
+        counter: impl AsKey,
+        prefix: impl AsKey,
+        value: impl AsRef<[u8]>,
+        ttl: Option<Duration>,
+    ) -> usize {
+        let counter = counter.as_key();
+        let op = Batch::new().append(counter, prefix, value, ttl);
+        self.update(counter, op, Some(1))
+    }
+
+    /// Like [`Batch::expire`]. If the key is missing, the transaction fails with `condition_failed`.
+    pub fn expire(&self, key: impl AsKey, ttl: Duration) -> usize {
+        let key = key.as_key();
+        self.update(key, Batch::new().expire(key, ttl), None)
+    }
+
+    /// Like [`Batch::persist`]. If the key is missing, the transaction fails with `condition_failed`.
+    pub fn persist(&self, key: impl AsKey) -> usize {
+        let key = key.as_key();
+        self.update(key, Batch::new().persist(key), None)
+    }
+
+    /// Like [`Batch::delete_range`].
+    pub fn delete_range(&self, start: impl AsKey, end: impl AsKey) -> usize {
+        let range = ScanOptions::range(start.as_key(), end.as_key());
+        self.clear(range, Batch::new().delete_range(start, end))
+    }
+
+    /// Like [`Batch::delete_prefix`].
+    pub fn delete_prefix(&self, prefix: impl AsKey) -> usize {
+        let mut range = ScanOptions::prefix(prefix.as_key());
+        range.end = prefix.prefix_end();
+        self.clear(range, Batch::new().delete_prefix(prefix))
+    }
+
+    /// Like [`Batch::delete_all`].
+    pub fn delete_all(&self) -> usize {
+        self.clear(ScanOptions::default(), Batch::new().delete_all())
+    }
+
+    /// Buffers the only operation of `op`, at the end or in place of the write `replaced`. Returns its index.
+    fn buffer(&self, state: &mut State, mut op: Batch, replaced: Option<usize>) -> usize {
+        if !self.is_home() {
+            op = op.in_namespace(&self.namespace);
+        }
+        state.writes.insert(op, replaced)
+    }
+
+    fn overwrite(&self, key: &[u8], op: Batch, base: Base) {
+        let mut state = locked(&self.state);
+        let earlier = state.view(&self.namespace).written.get(key);
+        let replaced = earlier.filter(|own| own.is_replaceable);
+        let replaced = replaced.map(|own| own.index);
+        let own = OwnWrites {
+            base,
+            added: None,
+            index: self.buffer(&mut state, op, replaced),
+            is_replaceable: true,
+        };
+        let written = &mut state.view(&self.namespace).written;
+        written.insert(Bytes::copy_from_slice(key), own);
+    }
+
+    /// Buffers a write that depends on what the key holds, and may add to that.
+    fn update(&self, key: &[u8], op: Batch, added: Option<i64>) -> usize {
+        let mut state = locked(&self.state);
+        let index = self.buffer(&mut state, op, None);
+        let written = &mut state.view(&self.namespace).written;
+        let own = written.entry(Bytes::copy_from_slice(key)).or_default();
+        own.index = index;
+        own.is_replaceable = false;
+        if let Some(added) = added {
+            *own.added.get_or_insert(0) += i128::from(added);
+        }
+        index
+    }
+
+    fn clear(&self, range: ScanOptions, op: Batch) -> usize {
+        let mut state = locked(&self.state);
+        let view = state.view(&self.namespace);
+        view.written.retain(|key, _| !range.contains(key));
+        view.deleted_ranges.push(range);
+        self.buffer(&mut state, op, None)
     }
 }
 
 impl Client {
     /// Runs a function as a serializable transaction, and runs it again after a conflict. So the function should have
-    /// no other effects. If it fails, nothing is written. One that only reads gets a snapshot for its second run.
+    /// no other effects. If it fails, nothing is written. One that only reads, in the client's namespace, gets a
+    /// snapshot for its second run.
     ///
     /// ```
     /// # firn_testkit::example::server().run(async |client| {
@@ -292,8 +348,32 @@ impl Client {
     /// [`Client::put`].
     pub async fn transact<T, E, F>(
         &self,
-        mut function: impl FnMut(Transaction) -> F,
+        function: impl FnMut(Transaction) -> F,
     ) -> std::result::Result<T, E>
+    where
+        E: From<Error>,
+        F: Future<Output = std::result::Result<T, E>>,
+    {
+        let (value, _) = self.transact_results(function).await?;
+        Ok(value)
+    }
+
+    /// Like [`Client::transact`], and also returns the version and the result of each write.
+    ///
+    /// ```
+    /// # firn_testkit::example::server().run(async |client| {
+    /// let count = async |tx: firn_client::Transaction| Ok::<_, firn_client::Error>(tx.increment("orders", 1));
+    /// let (index, commit) = client.transact_results(count).await?;
+    /// assert_eq!(commit.results[index].as_ref().unwrap().value, "1");
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like [`Client::transact`].
+    pub async fn transact_results<T, E, F>(
+        &self,
+        mut function: impl FnMut(Transaction) -> F,
+    ) -> std::result::Result<(T, BatchResults), E>
     where
         E: From<Error>,
         F: Future<Output = std::result::Result<T, E>>,
@@ -303,8 +383,8 @@ impl Client {
             let transaction = runs.begin();
             let outcome = runs.span.instrument(function(transaction)).await;
             let has_succeeded = outcome.is_ok();
-            if runs.finish(has_succeeded).await? {
-                return outcome;
+            if let Some(results) = runs.finish(has_succeeded).await? {
+                return Ok((outcome?, results));
             }
         }
     }

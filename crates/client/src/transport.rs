@@ -34,7 +34,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::http::Problem;
-use firn_api::text::base64_encode;
+use firn_api::text::{base64_encode, percent_encode};
 use http::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue, RETRY_AFTER, SERVER, USER_AGENT};
 use http::{Method, Response, StatusCode};
 use http_body_util::Full;
@@ -166,6 +166,12 @@ impl ApiRequest {
             takes_idempotency_key: true,
             ..Self::new(method, target)
         }
+    }
+
+    pub(crate) fn add_parameter(&mut self, name: &str, value: &str) {
+        let separator = if self.target.contains('?') { '&' } else { '?' };
+        let value = percent_encode(value.as_bytes(), false);
+        self.target += &format!("{separator}{name}={value}");
     }
 }
 

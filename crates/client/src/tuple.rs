@@ -33,7 +33,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 pub use crate::tuple::convert::{FromElement, FromElements, IntoElements};
 pub use crate::tuple::element::{Element, Uuid};
 
@@ -61,6 +61,28 @@ pub fn pack(elements: impl IntoElements) -> Tuple {
     Tuple(bytes)
 }
 
+/// Encodes a prefix whose last element is only the beginning of a text or of bytes.
+///
+/// ```
+/// use firn_client::tuple::{pack, pack_partial};
+/// assert!(pack(("users", "Alice")).as_bytes().starts_with(&pack_partial(("users", "Al"))?));
+/// # Ok::<_, firn_client::Error>(())
+/// ```
+///
+/// # Errors
+/// [`ErrorKind::Usage`] if the last element is neither text nor bytes.
+pub fn pack_partial(elements: impl IntoElements) -> Result<Vec<u8>> {
+    let elements = elements.into_elements();
+    if !matches!(elements.last(), Some(Element::Text(_) | Element::Bytes(_))) {
+        let detail = "the last element of a partial tuple must be text or bytes";
+        return Err(Error::new(ErrorKind::Usage, detail));
+    }
+    let mut bytes = pack(elements).into_bytes();
+    // Remove the terminator.
+    bytes.pop();
+    Ok(bytes)
+}
+
 /// Decodes a tuple into a Rust tuple, or into a `Vec<Element>` if its types are not known.
 ///
 /// ```
@@ -72,7 +94,7 @@ pub fn pack(elements: impl IntoElements) -> Tuple {
 /// ```
 ///
 /// # Errors
-/// [`ErrorKind::Usage`](crate::ErrorKind::Usage) if the bytes are no tuple, nest more than 100 deep, have an integer
+/// [`ErrorKind::Usage`] if the bytes are no tuple, nest more than 100 deep, have an integer
 /// that does not fit an `i128`, or do not have the elements of `T`.
 pub fn unpack<T: FromElements>(bytes: &[u8]) -> Result<T> {
     T::from_elements(encoding::decode(bytes)?)

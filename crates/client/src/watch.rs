@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{NDJSON, PREFER, PREFER_TIME, WatchLine, bytes_member};
+use firn_api::http::{NDJSON, PREFER, PREFER_TIME, WatchLine};
 use http::Method;
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::backoff::{pause_after_refusal, random_fraction};
-use crate::client::{Client, Query};
+use crate::client::{Client, Query, member};
 use crate::error::{Error, ErrorKind, Result};
-use crate::key::{IntoKey, LOCK_QUEUE_SUFFIX, earlier_end};
+use crate::key::{IntoKey, earlier_end};
 use crate::lines::Lines;
 use crate::trace::log_retry;
 use crate::transport::{ApiRequest, AttemptError};
@@ -461,12 +461,7 @@ impl Watch {
                 "a watch event has no version or namespace".into(),
             ));
         };
-        let member = |name: &str, text: Option<String>, b64: Option<String>| match (text, b64) {
-            (Some(text), None) => Ok(Some(Bytes::from(text))),
-            (text, b64) => bytes_member(name, text.as_deref(), b64.as_deref())
-                .map(|bytes| bytes.map(Bytes::from))
-                .map_err(protocol_error),
-        };
+        let member = |name, text, b64| member(name, text, b64).map_err(WatchFailure::Fatal);
         // `next` is a version of shard 0, so a change from another shard does not advance it.
         let next = match self.sharded.shard {
             None | Some(0) => Some(version.saturating_add(1)),
@@ -474,13 +469,6 @@ impl Watch {
         };
         let missing = |name: &str| protocol_error(format!("a watch event lacks {name}"));
         let key = member("key", line.key, line.key_b64)?;
-        if key
-            .as_ref()
-            .is_some_and(|key| key.ends_with(LOCK_QUEUE_SUFFIX))
-        {
-            self.next = next;
-            return Ok(None);
-        }
         let has_value = line.value.is_some() || line.value_b64.is_some();
         let data_type = match op {
             "put" if has_value && !has_type_member(text) => Some(Cow::Borrowed(STRING_TYPE)),

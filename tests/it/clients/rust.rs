@@ -6,6 +6,7 @@ mod burst;
 mod groups;
 mod locks;
 mod mirror;
+mod pages;
 mod slow;
 mod spans;
 mod stale;
@@ -318,7 +319,7 @@ fn an_increment_whose_reply_is_lost_is_applied_once() {
 #[test]
 fn a_lock_that_expires_during_retries_is_not_returned() {
     let Setup { proxy, .. } = &Setup::with_keys("");
-    proxy.script("pass,lose");
+    proxy.script("lose");
     let taken = connect(&[&proxy.address]).lock("lock", Duration::from_millis(1), Duration::ZERO);
     assert!(matches!(taken.unwrap_err().kind, ErrorKind::LockLost));
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use firn_client::blocking::{Client, Transaction};
 use firn_client::{Batch, Error, ScanOptions};
 use firn_testkit::process::Cluster;
-use firn_testkit::wait::{TIMEOUT, until};
+use firn_testkit::wait::until;
 
 use super::releases::Release;
 
@@ -57,9 +57,6 @@ fn use_everything(db: &Client, name: &str) {
     until("the mirror keeps the key", || {
         (mirror.get("c").is_none() && mirror.is_current()).then_some(())
     });
-    let lock = db.lock("lock", TIMEOUT, TIMEOUT).unwrap().renewing();
-    lock.extend(TIMEOUT).unwrap();
-    lock.release().unwrap();
 }
 
 mod compat {

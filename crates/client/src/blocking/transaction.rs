@@ -1,11 +1,12 @@
 //! Blocking transactions and locks.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::runtime::Runtime;
 
+use crate::batch::BatchResults;
 use crate::blocking::Client;
 use crate::client::Entry;
 use crate::error::{Error, Result};
@@ -34,8 +35,20 @@ impl Client {
     /// Fails like the asynchronous method.
     pub fn transact<T, E: From<Error>>(
         &self,
-        mut function: impl FnMut(&Transaction) -> std::result::Result<T, E>,
+        function: impl FnMut(&Transaction) -> std::result::Result<T, E>,
     ) -> std::result::Result<T, E> {
+        let (value, _) = self.transact_results(function)?;
+        Ok(value)
+    }
+
+    /// Blocking version of [`crate::Client::transact_results`].
+    ///
+    /// # Errors
+    /// Fails like the asynchronous method.
+    pub fn transact_results<T, E: From<Error>>(
+        &self,
+        mut function: impl FnMut(&Transaction) -> std::result::Result<T, E>,
+    ) -> std::result::Result<(T, BatchResults), E> {
         let mut runs = Runs::new(&self.inner)?;
         loop {
             let transaction = Transaction {
@@ -45,8 +58,8 @@ impl Client {
             let outcome = runs.span.in_scope(|| function(&transaction));
             // Drop the handle before the commit, which would otherwise fail because the function seems to have kept it.
             drop(transaction);
-            if self.runtime.block_on(runs.finish(outcome.is_ok()))? {
-                return outcome;
+            if let Some(results) = self.runtime.block_on(runs.finish(outcome.is_ok()))? {
+                return Ok((outcome?, results));
             }
         }
     }
@@ -75,7 +88,7 @@ impl Client {
     }
 }
 
-/// Blocking version of [`crate::Transaction`].
+/// Blocking version of [`crate::Transaction`]. Writes are only buffered, so it shares those methods through `Deref`.
 #[derive(Debug)]
 pub struct Transaction {
     inner: crate::Transaction,
@@ -99,24 +112,29 @@ impl Transaction {
         self.runtime.block_on(self.inner.range(options))
     }
 
-    /// Like [`crate::Transaction::put`].
-    pub fn put(&self, key: impl AsKey, value: impl Into<Bytes>) {
-        self.inner.put(key, value);
+    /// Blocking version of [`crate::Transaction::multi_get`].
+    ///
+    /// # Errors
+    /// Fails like the asynchronous method.
+    pub fn multi_get<K: AsKey>(&self, keys: &[K]) -> Result<Vec<Option<Entry>>> {
+        self.runtime.block_on(self.inner.multi_get(keys))
     }
 
-    /// Like [`crate::Transaction::put_with_ttl`].
-    pub fn put_with_ttl(&self, key: impl AsKey, value: impl Into<Bytes>, ttl: Duration) {
-        self.inner.put_with_ttl(key, value, ttl);
+    /// Like [`crate::Transaction::namespace`].
+    #[must_use]
+    pub fn namespace(&self, name: &str) -> Self {
+        Self {
+            inner: self.inner.namespace(name),
+            runtime: Arc::clone(&self.runtime),
+        }
     }
+}
 
-    /// Like [`crate::Transaction::put_json`].
-    pub fn put_json(&self, key: impl AsKey, json: impl Into<Bytes>, ttl: Option<Duration>) {
-        self.inner.put_json(key, json, ttl);
-    }
+impl Deref for Transaction {
+    type Target = crate::Transaction;
 
-    /// Like [`crate::Transaction::delete`].
-    pub fn delete(&self, key: impl AsKey) {
-        self.inner.delete(key);
+    fn deref(&self) -> &crate::Transaction {
+        &self.inner
     }
 }
 

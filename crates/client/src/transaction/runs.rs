@@ -1,6 +1,7 @@
 //! Commits one *run* of a transaction (one call of its function), or prepares the next run after a conflict.
 //!
-//! - If the run had no writes, the next one reads from a snapshot. It then cannot conflict, unless it writes.
+//! - If the run had no writes, the next one reads from a snapshot. It then cannot conflict, unless it writes. A
+//!   snapshot covers only the client's namespace, so a run that has read another one is just repeated.
 //! - If the run had writes, the next one gets a ticket in the client's [queue](super::queue). A snapshot would only
 //!   make its reads older, and a conflict more likely.
 //!
@@ -12,17 +13,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_api::http::BatchReply;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::{random, up_to};
+use crate::batch::{Batch, BatchResults};
 use crate::client::{Client, Consistency};
 use crate::error::{Error, ErrorKind, Result};
 use crate::held_snapshot::HeldSnapshot;
 use crate::task::locked;
 use crate::trace::CallSpan;
+use crate::transaction::Transaction;
 use crate::transaction::queue::Ticket;
-use crate::transaction::{State, Transaction};
+use crate::transaction::state::State;
 
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// A ticket expires after this many runs, so that a transaction that keeps losing to plain writes does not block the
@@ -33,6 +35,12 @@ const MIN_RESERVING_AGE: Duration = Duration::from_millis(100);
 /// Keys are reserved for twice the run time of the transaction's function, plus this margin for the commit.
 const RESERVED_FOR_COMMIT: Duration = Duration::from_millis(250);
 const KV_TRANSACTION: &str = "kv-transaction";
+
+/// The outcome of a commit that has not failed for good.
+enum Commit {
+    Done(BatchResults),
+    Conflict(Error),
+}
 
 /// The runs of one transaction, for the asynchronous and the blocking client.
 pub(crate) struct Runs {
@@ -82,7 +90,8 @@ impl Runs {
         };
         client.at = self.snapshot.as_ref().and_then(|held| held.id.clone());
         Transaction {
-            client,
+            namespace: client.namespace_name().into(),
+            home: client,
             state: Arc::clone(&self.state),
         }
     }
@@ -95,18 +104,18 @@ impl Runs {
             .saturating_sub(self.started_at.elapsed())
     }
 
-    /// Commits the run if its function has succeeded, and otherwise only validates its reads. Returns whether the
-    /// function's outcome stands. If not, the function must run again now.
-    pub(crate) async fn finish(&mut self, has_succeeded: bool) -> Result<bool> {
+    /// Commits the run if its function has succeeded, and otherwise only validates its reads. Returns the results of
+    /// the writes if the function's outcome stands. If not, the function must run again now.
+    pub(crate) async fn finish(&mut self, has_succeeded: bool) -> Result<Option<BatchResults>> {
         let span = self.span.clone();
-        let stands = span.run(|| self.finish_run(has_succeeded)).await?;
-        if stands && !has_succeeded {
+        let results = span.run(|| self.finish_run(has_succeeded)).await?;
+        if results.is_some() && !has_succeeded {
             self.span.record_foreign_error();
         }
-        Ok(stands)
+        Ok(results)
     }
 
-    async fn finish_run(&mut self, has_succeeded: bool) -> Result<bool> {
+    async fn finish_run(&mut self, has_succeeded: bool) -> Result<Option<BatchResults>> {
         if has_succeeded && Arc::strong_count(&self.state) > 1 {
             let detail = "the function has kept its transaction, whose later writes would be lost; nothing was \
                           written. Finish all work with it before the function returns";
@@ -114,36 +123,44 @@ impl Runs {
         }
         let mut state = std::mem::take(&mut *locked(&self.state));
         let had_snapshot = self.snapshot.take().is_some();
+        let fits_snapshot = !state.has_read_outside(self.client.namespace_name());
         if let Some(error) = state.snapshot_failure.take() {
             self.pause().await;
-            return self.prepare_reader(error).await.map(|()| false);
+            self.prepare_reader(error, fits_snapshot).await?;
+            return Ok(None);
         }
         if !has_succeeded {
-            state.writes.clear();
+            state.writes = Batch::new();
         }
         if !state.writes.is_empty() {
             return self.finish_writer(state).await;
         }
         // Reads from one snapshot are consistent without validation, and so is a single read.
-        if had_snapshot || state.reads.len() + state.ranges.len() <= 1 {
-            return Ok(true);
+        if had_snapshot && fits_snapshot || state.read_count() <= 1 {
+            return Ok(Some(BatchResults::default()));
         }
-        let Err(error) = self.commit(&mut state).await else {
-            return Ok(true);
+        let error = match self.commit(state).await {
+            Ok(Commit::Done(results)) => return Ok(Some(results)),
+            Ok(Commit::Conflict(error)) => error,
+            Err(error) => {
+                let is_too_large =
+                    matches!(error.code(), Some(Code::LimitExceeded | Code::BodyTooLarge));
+                if !is_too_large || !fits_snapshot || self.has_asked_for_snapshot {
+                    return Err(error);
+                }
+                error
+            }
         };
-        match error.code() {
-            Some(Code::ConditionFailed) => {}
-            Some(Code::LimitExceeded | Code::BodyTooLarge) if !self.has_asked_for_snapshot => {}
-            _ => return Err(error),
-        }
-        self.prepare_reader(error).await.map(|()| false)
+        self.prepare_reader(error, fits_snapshot).await?;
+        Ok(None)
     }
 
     /// Tries to get a snapshot for the next run. The first attempt is made even if the deadline has passed.
-    async fn prepare_reader(&mut self, error: Error) -> Result<()> {
+    async fn prepare_reader(&mut self, error: Error, fits_snapshot: bool) -> Result<()> {
         self.ticket = None;
         let is_first_try = !std::mem::replace(&mut self.has_asked_for_snapshot, true);
-        if (is_first_try || !self.time_left().is_zero())
+        if fits_snapshot
+            && (is_first_try || !self.time_left().is_zero())
             && let Ok(snapshot) = HeldSnapshot::of_namespace(&self.client).await
         {
             self.snapshot = Some(snapshot);
@@ -156,24 +173,22 @@ impl Runs {
         Ok(())
     }
 
-    async fn finish_writer(&mut self, mut state: State) -> Result<bool> {
-        let queue = self.client.queue.as_ref();
+    async fn finish_writer(&mut self, mut state: State) -> Result<Option<BatchResults>> {
         let footprint = state.footprint(self.client.namespace_name());
         let gives_way = self.ticket.is_none()
             && !self.time_left().is_zero()
-            && queue.is_some_and(|queue| queue.is_disturbed_by(&footprint));
+            && self.client.queue.is_disturbed_by(&footprint);
         if !gives_way {
-            match self.commit(&mut state).await {
-                Err(error)
-                    if error.code() == Some(Code::ConditionFailed)
-                        && !self.time_left().is_zero() => {}
-                outcome => return outcome.map(|()| true),
+            match self.commit(state).await? {
+                Commit::Done(results) => return Ok(Some(results)),
+                Commit::Conflict(error) if self.time_left().is_zero() => return Err(error),
+                Commit::Conflict(_) => {}
             }
         }
         if self.keeps_ticket() {
-            return Ok(false);
+            return Ok(None);
         }
-        self.ticket = queue.map(|queue| queue.join(footprint));
+        self.ticket = Some(self.client.queue.join(footprint));
         self.ticket_ends_with = self.count + RUNS_PER_TICKET;
         if !gives_way {
             self.pause().await;
@@ -183,7 +198,7 @@ impl Runs {
             // transaction.
             let _ = timeout(self.time_left() / 2, ticket.wait_for_earlier()).await;
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Whether the ticket is still valid for the next run, which then starts without waiting. Only in that case is it
@@ -192,11 +207,11 @@ impl Runs {
         self.ticket.is_some() && self.count < self.ticket_ends_with
     }
 
-    async fn send(&self, state: &State, function_time: Duration) -> Result<()> {
-        let batch = state.to_batch();
+    async fn send(&self, batch: Batch) -> Result<BatchResults> {
+        let function_time = self.run_started_at.elapsed();
         let span = self.client.span("commit").with_batch_size(batch.len());
         let mut call = self.client.request_of(batch, None)?;
-        if self.client.queue.is_some() && !state.writes.is_empty() {
+        if !call.idempotent {
             let age = self.started_at.elapsed();
             let mut reserve = Duration::ZERO;
             if self.keeps_ticket() && age >= MIN_RESERVING_AGE {
@@ -210,11 +225,8 @@ impl Runs {
             );
             call.headers.push((KV_TRANSACTION, header));
         }
-        self.client
-            .following_up()
-            .json::<BatchReply>(span, call)
-            .await
-            .map(drop)
+        let response = self.client.following_up().call(span, call).await?;
+        BatchResults::decode(&response.body)
     }
 
     /// Backs off with a probability of 50 %. Not pausing keeps up with the winner of the conflict, which does not pause
@@ -225,51 +237,33 @@ impl Runs {
         }
     }
 
-    async fn commit(&self, state: &mut State) -> Result<()> {
-        let started_at = Instant::now();
-        loop {
-            let Err(error) = self.send(state, started_at - self.run_started_at).await else {
-                return Ok(());
-            };
-            let conflict = error
-                .problem()
-                .filter(|_| error.code() == Some(Code::ConditionFailed));
-            let Some((problem, index)) = conflict.and_then(|it| Some((it, it.index? as usize)))
-            else {
-                return Err(error);
-            };
-            let has_time = started_at.elapsed() < self.client.transport.settings.deadline;
-            if has_time && self.follow_renewal(state, index).await? {
-                continue;
-            }
-            let mut problem = problem.clone();
+    async fn commit(&self, mut state: State) -> Result<Commit> {
+        let write_count = state.writes.len();
+        let batch = state.take_batch(self.client.namespace_name());
+        let check_count = batch.len() - write_count;
+        let error = match self.send(batch).await {
+            Ok(results) => return Ok(Commit::Done(results.without_first(check_count))),
+            Err(error) if error.code() == Some(Code::ConditionFailed) => error,
+            Err(error) => return Err(error),
+        };
+        let mut problem = error.problem().cloned().unwrap_or_default();
+        let Some(index) = problem.index.map(|index| index as usize) else {
+            return Ok(Commit::Conflict(error));
+        };
+        if let Some((_, check)) = state.checks().get(index) {
             problem.detail = format!(
                 "{} was changed by another writer, and the transaction's time is up after {} runs; nothing was \
                  written. Try again, or make its function shorter",
-                state.describe_check(index),
+                check.describe(),
                 self.count
             );
-            return Err(Error::api(problem));
+            return Ok(Commit::Conflict(Error::api(problem)));
         }
-    }
-
-    /// If check `index` of the commit has failed only because a lock was renewed (same holder, new version), records
-    /// the new version in `state` and returns `true`.
-    async fn follow_renewal(&self, state: &mut State, index: usize) -> Result<bool> {
-        let Some((key, Some(read))) = state
-            .reads
-            .iter_mut()
-            .nth(index)
-            .filter(|(key, _)| state.locks.contains(*key))
-        else {
-            return Ok(false);
-        };
-        match self.client.following_up().get(key).await? {
-            Some(current) if current.value == read.value && current.version != read.version => {
-                *read = current;
-                Ok(true)
-            }
-            _ => Ok(false),
-        }
+        let write = index - check_count;
+        problem.index = Some(write as u64);
+        problem.detail = format!(
+            "write {write} of the transaction changes the expiry of a key that does not exist; nothing was written"
+        );
+        Err(Error::api(problem))
     }
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_api::text::percent_encode;
+use firn_api::duration;
 use tokio::time::{Instant, timeout};
 
 use crate::backoff::{random_fraction, unique_id};
@@ -153,15 +153,13 @@ impl<'a> Attempts<'a> {
             self.random_key = Some(RandomKey::Plain(unique_id()));
         }
         if let Some((name, key)) = self.named_key() {
-            let separator = if request.target.contains('?') {
-                '&'
-            } else {
-                '?'
-            };
-            let key = percent_encode(key.as_bytes(), false);
-            request.target += &format!("{separator}{name}={key}");
+            request.add_parameter(name, key);
         }
         let settings = &self.transport.settings;
+        // Each attempt states the time anew, so that the waiter keeps its place through a failover.
+        if let Purpose::LockWait { since, .. } = settings.purpose {
+            request.add_parameter("waited", &duration::print(since.elapsed()));
+        }
         let max_wait = if settings.gives_way {
             settings.deadline / 2
         } else {
@@ -180,7 +178,7 @@ impl<'a> Attempts<'a> {
     pub(super) fn queue(&self, kind: Kind, node: Option<Arc<str>>) -> QueueId {
         let kind = match self.transport.settings.purpose {
             Purpose::Renewal(_) => Kind::Renewal,
-            Purpose::FollowUp => Kind::FollowUp,
+            Purpose::FollowUp | Purpose::LockWait { .. } => Kind::FollowUp,
             Purpose::New if self.policy.is_in_doubt => Kind::FollowUp,
             Purpose::New => kind,
         };
@@ -220,6 +218,9 @@ impl<'a> Attempts<'a> {
     /// Waits for the dispatcher's permit to send an ungrouped request. The deadline may be extended during the wait,
     /// and the call keeps its position in the queue when that happens.
     pub(super) async fn wait_for_permit(&mut self, queue: &QueueId) -> Result<()> {
+        if matches!(self.transport.settings.purpose, Purpose::LockWait { .. }) {
+            return Ok(());
+        }
         let queued_at = Instant::now();
         let before_wait = self.deadline;
         let mut admission = pin!(self.transport.shared.dispatcher.admit(queue));

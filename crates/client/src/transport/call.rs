@@ -55,9 +55,7 @@ impl Transport {
     ) -> Result<OpReply> {
         let mut attempts = Attempts::new(self, &flags_of(op));
         let route = self.route(|| Some(RouteKey::new(op.namespace, op.key)));
-        // A write that must not wait for older transactions says so in a header. Groups lack that header, so such a
-        // write is sent alone.
-        let mut is_groupable = op.is_groupable() && (self.settings.gives_way || !op.is_write());
+        let mut is_groupable = op.is_groupable();
         loop {
             let kind = match (is_groupable, op.is_write()) {
                 (false, _) => Kind::Other,

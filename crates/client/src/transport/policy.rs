@@ -53,6 +53,7 @@
 //! | `unsupported`, with a random key | is sent again at once, without the key | gives up |
 //! | `unknown_parameter`, with `first_attempt` | moves on | moves on |
 //! | `condition_failed`, `wrong_type`, `invalid_argument` | fails with that error | the same: it is the stored result |
+//! | `lock_busy` | fails with that error | the same: no attempt has taken the lock |
 //! | any other error | gives up | gives up |
 //!
 //! A certain call that gives up fails with its last error, and a write in doubt with an unknown outcome. A call also
@@ -327,6 +328,7 @@ impl Policy {
             _ if failed.is_first_attempt_refused() => Remedy::FailOver,
             (_, Some(Code::NoLeader)) if is_brief && has_waited => Remedy::Nothing,
             (_, Some(Code::DeadlineExceeded)) if is_brief => Remedy::Nothing,
+            (_, Some(Code::LockBusy)) => Remedy::Nothing,
             (ErrorKind::Unreachable, _) => Remedy::FailOver,
             _ if failed.error.is_outcome_unknown() => Remedy::FailOver,
             (_, Some(Code::RateLimited | Code::KeyLocked)) => Remedy::Wait,
@@ -402,10 +404,10 @@ impl Policy {
 
     fn give_up(&self, code: Option<Code>, decision: Decision) -> Decision {
         // The server stores these errors under the idempotency key. If an earlier attempt had succeeded, the retry
-        // would have got that success instead.
+        // would have got that success instead. That also holds for `lock_busy`, which is not stored.
         let is_stored = matches!(
             code,
-            Some(Code::ConditionFailed | Code::WrongType | Code::InvalidArgument)
+            Some(Code::ConditionFailed | Code::WrongType | Code::InvalidArgument | Code::LockBusy)
         );
         let is_certain = !self.is_in_doubt || self.has_key && is_stored;
         let action = if is_certain {

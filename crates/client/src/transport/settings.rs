@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::key_types::Consistency;
 
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(30);
@@ -21,6 +23,12 @@ pub(crate) enum Purpose {
     FollowUp,
     /// The call renews a lock that has this TTL.
     Renewal(Duration),
+    /// The server may hold the call for `limit`, for a caller that has waited for a lock `since` then. The call does
+    /// not queue in the client.
+    LockWait {
+        since: Instant,
+        limit: Duration,
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +76,10 @@ impl CallSettings {
         if let Purpose::Renewal(ttl) = self.purpose {
             limit = limit.min(ttl / RENEWAL_SILENCE_DIVISOR);
         }
-        limit.clamp(MIN_SILENCE_LIMIT, MAX_SILENCE_LIMIT)
+        limit = limit.clamp(MIN_SILENCE_LIMIT, MAX_SILENCE_LIMIT);
+        if let Purpose::LockWait { limit: wait, .. } = self.purpose {
+            limit += wait;
+        }
+        limit
     }
 }

@@ -240,7 +240,7 @@ fn waiting_for_a_lock_and_renewing_it_make_no_spans() {
     let trace = Trace::of(|| {
         block_on(async {
             let release = async {
-                eventually("the caller polls", async || proxy.requests() > 5).await;
+                eventually("the caller waits", async || proxy.requests() > 1).await;
                 std::thread::scope(|scope| drop(scope.spawn(|| db.delete(SECRET).unwrap())));
             };
             let (lock, ()) = tokio::join!(client.lock(SECRET, HOUR, HOUR), release);
@@ -253,14 +253,7 @@ fn waiting_for_a_lock_and_renewing_it_make_no_spans() {
             drop(lock.release().await);
         });
     });
-    let expected = [
-        "lock",
-        "lock > multi_get",
-        "lock > batch",
-        "extend_lock",
-        "release_lock",
-    ];
-    assert_eq!(trace.outline(), expected);
+    assert_eq!(trace.outline(), ["lock", "extend_lock", "release_lock"]);
 }
 
 #[test]

@@ -1,15 +1,16 @@
-//! Transactions under contention.
+//! Transactions: their operations, and contention.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_client::blocking::Transaction;
+use firn_client::tuple::pack;
 use firn_client::{Batch, Error, ErrorKind, ScanOptions};
 use firn_testkit::wait::{TIMEOUT, until};
 
-use super::{HOUR, Setup, connect};
+use super::{HOUR, Setup, connect, keys};
 
 #[test]
 fn a_reader_finishes_on_a_snapshot_even_if_it_hides_the_loss_of_one() {
@@ -117,16 +118,146 @@ fn a_conflict_names_its_key_or_range() {
 }
 
 #[test]
-fn the_renewal_of_a_lock_is_no_conflict() {
+fn the_renewal_of_a_lock_in_any_namespace_is_no_conflict() {
     let Setup { db, .. } = &Setup::with_keys("a");
-    let lock = db.lock("lock", HOUR, Duration::ZERO).unwrap();
-    let fenced = |tx: &Transaction| {
-        tx.put("b", tx.get("a")?.unwrap().value);
-        lock.check(tx)?;
-        lock.extend(HOUR)
+    db.create_namespace("locks").unwrap();
+    for namespace in ["default", "locks"] {
+        let locks = db.namespace(namespace);
+        let lock = locks.lock("lock", HOUR, Duration::ZERO).unwrap();
+        let mut runs = 0;
+        let fenced = |tx: &Transaction| {
+            runs += 1;
+            tx.put("b", tx.get("a")?.unwrap().value);
+            lock.check(tx)?;
+            lock.extend(HOUR)
+        };
+        db.transact(fenced).unwrap();
+        assert_eq!(runs, 1);
+        assert_eq!(db.get("b").unwrap().unwrap().value, "1");
+    }
+}
+
+#[test]
+fn reads_see_own_increments_and_range_deletes() {
+    let Setup { db, .. } = &Setup::with_keys("abcdefgh");
+    let values = |entries: Vec<firn_client::ScanEntry>| {
+        let values = entries.into_iter().flat_map(|entry| entry.value);
+        String::from_utf8(values.collect()).unwrap()
     };
-    db.transact(fenced).unwrap();
-    assert_eq!(db.get("b").unwrap().unwrap().value, "1");
+    let change = |tx: &Transaction| {
+        tx.put("b", "9");
+        tx.delete_range("a", "g");
+        tx.increment("c", 3);
+        tx.put("d", "2");
+        tx.increment("d", 2);
+        tx.increment("g", 4);
+        tx.increment("i", 6);
+        assert_eq!(tx.get("g")?.unwrap().value, "5");
+        let found = tx.multi_get(&["a", "b", "c", "h", "i", "j"])?;
+        let found = Vec::from_iter(found.iter().map(Option::is_some));
+        assert_eq!(found, [false, false, true, true, true, false]);
+        assert_eq!(keys(tx.range(ScanOptions::default().limit(4))?), "cdgh");
+        let last = ScanOptions::default().reverse().limit(4);
+        assert_eq!(keys(tx.range(last)?), "ihgd");
+        tx.range(ScanOptions::default())
+    };
+    assert_eq!(values(db.transact(change).unwrap()), "34516");
+    let stored = db.read_range(ScanOptions::default()).unwrap();
+    assert_eq!(values(stored.entries), "34516");
+}
+
+#[test]
+fn the_results_of_a_commit_have_one_item_for_each_write() {
+    let Setup { db, .. } = &Setup::with_keys("ab");
+    let write = |tx: &Transaction| {
+        tx.get("a")?;
+        tx.put("c", "replaced");
+        let counted = tx.increment("a", 2);
+        let mail = tx.append("last", "mail/", "hello", None);
+        let event = tx.append("last", pack(("event",)), "sent", Some(HOUR));
+        tx.put("c", "1");
+        tx.expire("b", HOUR);
+        assert_eq!(tx.get("last")?.unwrap().value, "2");
+        Ok::<_, Error>([counted, mail, event, tx.index_of("c").unwrap()])
+    };
+    let ([counted, mail, event, put], commit) = db.transact_results(write).unwrap();
+    assert_eq!(commit.versions.len(), 5);
+    assert_eq!(commit.results[counted].as_ref().unwrap().value, "3");
+    let key_at = |index: usize| commit.keys[index].clone().unwrap();
+    assert_eq!(key_at(mail), "mail/00000000000000000001");
+    assert_eq!(key_at(event), pack(("event", 2)).as_bytes());
+    let entry = |key: &[u8]| db.get(key).unwrap().unwrap();
+    assert_eq!(entry(b"c").value, "1");
+    assert_eq!(commit.versions[put], Some(entry(b"c").version));
+    assert!(entry(&key_at(event)).expires_at_ms.is_some());
+    assert!(entry(b"b").expires_at_ms.is_some());
+    db.transact(|tx| Ok::<_, Error>(tx.persist("b"))).unwrap();
+    assert!(entry(b"b").expires_at_ms.is_none());
+}
+
+#[test]
+fn the_expiry_of_a_missing_key_is_an_error_and_no_conflict() {
+    let Setup { db, .. } = &Setup::with_keys("a");
+    let mut runs = 0;
+    let failed = db.transact(|tx| {
+        runs += 1;
+        tx.put("b", tx.get("a")?.unwrap().value);
+        Ok::<_, Error>(tx.expire("none", HOUR))
+    });
+    let error = failed.unwrap_err();
+    assert_eq!(error.code(), Some(Code::ConditionFailed));
+    assert_eq!((runs, error.problem().unwrap().index), (1, Some(1)));
+    assert!(db.get("b").unwrap().is_none());
+}
+
+#[test]
+fn reads_of_another_namespace_are_validated() {
+    let Setup { db, .. } = &Setup::with_keys("a");
+    db.create_namespace("other").unwrap();
+    let other = db.namespace("other");
+    for writes in [false, true] {
+        other.put("a", "1").unwrap();
+        let mut runs = 0;
+        let read = |tx: &Transaction| {
+            runs += 1;
+            let view = tx.namespace("other");
+            assert_eq!(tx.get("a")?.unwrap().value, "1");
+            let seen = view.range(ScanOptions::prefix("a"))?.remove(0).value;
+            if runs < 3 {
+                other.increment("a", 1)?;
+            }
+            if writes {
+                view.put("copy", seen.clone());
+                assert!(tx.get("copy")?.is_none());
+            }
+            Ok::<_, Error>(seen)
+        };
+        assert_eq!(db.transact(read).unwrap(), "3");
+        assert_eq!(other.get("copy").unwrap().is_some(), writes);
+    }
+}
+
+#[test]
+fn a_shared_counter_causes_no_conflicts() {
+    const CALLERS: usize = 32;
+    let Setup { db, .. } = &Setup::with_keys("");
+    let runs = AtomicUsize::new(0);
+    let count = |caller: usize| {
+        db.transact(|tx| {
+            runs.fetch_add(1, Ordering::Relaxed);
+            let key = format!("order/{caller}");
+            tx.get(&key)?;
+            tx.put(&key, "new");
+            Ok::<_, Error>(tx.increment("orders", 1))
+        })
+    };
+    scope(|threads| {
+        for caller in 0..CALLERS {
+            threads.spawn(move || count(caller).unwrap());
+        }
+    });
+    assert_eq!(runs.load(Ordering::Relaxed), CALLERS);
+    assert_eq!(db.increment("orders", 0).unwrap(), CALLERS as i64);
 }
 
 #[tokio::test]
