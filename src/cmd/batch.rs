@@ -26,9 +26,10 @@ use crate::{host, output, signals};
 /// {"op":"put","key":"a","value":"x"}, {"op":"delete","key":"b"},
 /// {"op":"delete_range","start":"c","end":"d"}, {"op":"check","key":"e","if_version":7},
 /// {"op":"increment","key":"f","by":2}, {"op":"get","key":"g"}, {"op":"expire","key":"h","ttl":"1h"},
-/// {"op":"persist","key":"i"}, {"op":"check_range","fingerprint":"..."}.
+/// {"op":"persist","key":"i"}, {"op":"check_range","fingerprint":"..."},
+/// {"op":"append","key":"last","prefix":"mail/","value":"x"}.
 /// Any operation on a key accepts if_absent, if_exists or if_version. Use key_b64 and value_b64 for binary data, and
-/// "type":"json" to put a document. Prints one line for each get and increment: the entry as JSON, or null.
+/// "type":"json" to put a document. Prints one line for each get, increment and append: the entry as JSON, or null.
 /// `--key-encoding` applies to key, start, end and prefix.
 #[derive(Debug, Args)]
 #[command(
@@ -97,7 +98,7 @@ impl Operations {
         if !member("ns").is_null() {
             return Err("a batch cannot set ns per operation: pass the namespace with --ns".into());
         }
-        if member("op") == "get" || member("op") == "increment" {
+        if matches!(member("op").as_str(), Some("get" | "increment" | "append")) {
             self.with_result.push(self.lines.len());
         }
         if !self.lines.is_empty() {

@@ -34,6 +34,11 @@ pub(super) fn decode(members: &mut Members, encoding: KeyEncoding) -> Result<(),
         members.insert(binary_name, base64_encode(&bytes).into());
     }
     match tuple_end {
+        // The prefix of an append is no range. If it is a tuple, the new key is one too.
+        Some(_) if text_of(members, "op") == Some("append") => {
+            members.entry("encoding").or_insert("tuple".into());
+            Ok(())
+        }
         Some(end) => limit_end(members, &end),
         None => Ok(()),
     }

@@ -27,6 +27,7 @@ use crate::cmd::restore::RestoreArgs;
 use crate::cmd::scan::ScanArgs;
 use crate::cmd::serve::ServeArgs;
 use crate::cmd::shards::ShardsArgs;
+use crate::cmd::top::TopArgs;
 use crate::cmd::user::{RoleArgs, UserArgs};
 use crate::cmd::verify::VerifyArgs;
 use crate::cmd::watch::WatchArgs;
@@ -72,6 +73,7 @@ pub(crate) enum CliCommand {
     User(UserArgs),
     Role(RoleArgs),
     Watch(WatchArgs),
+    Top(TopArgs),
     Bench(Box<BenchArgs>),
     Verify(VerifyArgs),
     Repair(RepairArgs),

@@ -43,6 +43,7 @@ mod restore_shards;
 mod scan;
 mod serve;
 mod shards;
+mod top;
 mod user;
 mod verify;
 mod watch;
@@ -67,6 +68,7 @@ pub(crate) fn run(command: CliCommand) -> Result<()> {
         CliCommand::User(args) => user::run(args),
         CliCommand::Role(args) => user::roles(args),
         CliCommand::Watch(args) => watch::run(&args),
+        CliCommand::Top(args) => top::run(&args),
         CliCommand::Bench(args) => crate::bench::run(&args),
         CliCommand::Verify(args) => verify::run(&args),
         CliCommand::Repair(args) => repair::run(&args),

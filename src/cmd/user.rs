@@ -17,7 +17,7 @@ use crate::output::{self, ReportFormat, note};
 use crate::store;
 use crate::text::{self, KeyEncoding};
 
-/// Flags that select the server for `firn user` and `firn role`.
+/// Flags that select the server for `firn user`, `firn role` and `firn top`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AccessArgs {
     /// Server address, or several nodes separated by commas; use https://ADDR for TLS [env: FIRN_SERVER]
@@ -142,7 +142,7 @@ pub(crate) enum RoleAction {
 /// Maximum size of a password file.
 const MAX_PASSWORD_BYTES: usize = 4 << 10;
 
-fn connect(args: &AccessArgs) -> Result<Client> {
+pub(super) fn connect(args: &AccessArgs) -> Result<Client> {
     args.tls.connect(&store::server(args.server.as_ref()))
 }
 

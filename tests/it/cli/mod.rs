@@ -1,5 +1,6 @@
 //! The subcommands: their input, output and messages.
 
+mod append;
 mod config_check;
 mod demo;
 pub(crate) mod foreign_files;
@@ -7,4 +8,5 @@ mod hints;
 mod indexes;
 mod local_commands;
 mod node_dir;
+mod top;
 mod usability;
