@@ -4,11 +4,8 @@ const listeners = new WeakMap<AbortSignal, Set<() => void>>();
 
 /** Calls `stop` if the signal is aborted later. Returns a function that undoes this. */
 export function onAbort(signal: AbortSignal, stop: () => void): () => void {
-  const stops = listeners.get(signal) ?? new Set();
-  if (!listeners.has(signal)) {
-    listeners.set(signal, stops);
-    signal.addEventListener('abort', () => stops.forEach((each) => each()));
-  }
+  if (!listeners.has(signal)) signal.addEventListener('abort', () => stops.forEach((each) => each()));
+  const stops = listeners.getOrInsert(signal, new Set());
   stops.add(stop);
   return () => stops.delete(stop);
 }

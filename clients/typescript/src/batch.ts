@@ -1,12 +1,12 @@
 /** Atomic batches. The server validates them. */
 
-import { BOUND_KEYS, BOUNDS, type Bounds, toByteBounds } from './bounds.js';
+import type { Bounds } from './bounds.js';
 import { ConditionFailed } from './errors.js';
-import { type Condition, duration, incrementOp, keyOp, type Op, putOp, type PutOptions } from './op.js';
+import { appendOp, deleteRangeOp, expireOp, incrementOp, keyOp, putOp } from './op.js';
+import type { Condition, Op, PutOptions, TtlOptions } from './op.js';
 import type { Snapshot } from './range.js';
 import { post, type Transport } from './transport.js';
-import { checkOptions, entryOf, keyBytes, member, readMember } from './values.js';
-import type { Entry, EntryBody, KeyLike, Value } from './values.js';
+import { type Entry, type EntryBody, entryOf, keyBytes, type KeyLike, readMember, type Value } from './values.js';
 
 const READS = ['get', 'check', 'check_range'];
 
@@ -17,6 +17,7 @@ export interface WriteOptions {
 
 interface Sending extends WriteOptions {
   isUrgent?: boolean;
+  maxWaitMs?: number;
   headers?: Record<string, string>;
 }
 
@@ -24,9 +25,10 @@ interface Sending extends WriteOptions {
 export interface BatchReply {
   versions: (number | null)[];
   results?: (EntryBody | null)[];
+  waited_ms?: number;
 }
 
-/** For each operation: the new version if it writes, and the entry if it is an increment or finds a key. */
+/** For each operation: the new version if it writes, and the entry of an increment, an append or a get. */
 export interface BatchResults {
   versions: (number | undefined)[];
   results: (Entry | undefined)[];
@@ -39,37 +41,43 @@ export class Batch {
   private readonly checkedRanges = new Map<number, Bounds>();
 
   put(key: KeyLike, value: Value, options: PutOptions = {}): this {
-    this.ops.push(putOp(key, value, options));
-    return this;
+    return this.add(putOp(key, value, options));
   }
 
   delete(key: KeyLike, condition: Condition = {}): this {
-    return this.add('delete', key, condition);
+    return this.add(keyOp('delete', key, condition));
   }
 
   /** Reads a key, after the earlier operations of the batch. */
   get(key: KeyLike, condition: Condition = {}): this {
-    return this.add('get', key, condition);
+    return this.add(keyOp('get', key, condition));
   }
 
   /** Adds to a decimal 64-bit integer, and keeps its TTL. A missing key counts as 0. */
   increment(key: KeyLike, by: number | bigint = 1, condition: Condition = {}): this {
-    this.ops.push(incrementOp(key, by, condition));
-    return this;
+    return this.add(incrementOp(key, by, condition));
+  }
+
+  /**
+   * Adds 1 to the counter, and writes a key that is the prefix and that number, so keys follow the order of commits.
+   * The number is one more element of a tuple, or else twenty digits. The result has the new key, and the number.
+   */
+  append(counter: KeyLike, prefix: KeyLike, value: Value, options: TtlOptions = {}): this {
+    return this.add(appendOp(counter, prefix, value, options));
   }
 
   /** Sets the TTL of a key, which must exist. */
   expire(key: KeyLike, ttlMs: number, condition: Condition = {}): this {
-    return this.add('expire', key, condition, { ttl: duration(ttlMs) });
+    return this.add(expireOp(key, ttlMs, condition));
   }
 
   /** Removes the TTL of a key, which must exist. */
   persist(key: KeyLike, condition: Condition = {}): this {
-    return this.add('persist', key, condition);
+    return this.add(keyOp('persist', key, condition));
   }
 
   check(key: KeyLike, condition: Condition): this {
-    return this.add('check', key, condition);
+    return this.add(keyOp('check', key, condition));
   }
 
   /** Requires that the range still has the keys and versions of the snapshot. */
@@ -83,25 +91,7 @@ export class Batch {
 
   /** Deletes a range. Only `{ all: true }` deletes the whole namespace. */
   deleteRange(range: Bounds | { all: true }): this {
-    if ('all' in range) {
-      if (range.all !== true || Object.keys(range).length > 1) throw new TypeError('all must be true, and alone');
-      this.ops.push({ op: 'delete_range', all: true });
-      return this;
-    }
-    checkOptions(range, BOUNDS);
-    const bounds = toByteBounds(range);
-    const { prefix, start = '', end } = bounds;
-    const isBounded = prefix === undefined ? start.length > 0 || end !== undefined : prefix.length > 0;
-    if (!isBounded) {
-      throw new TypeError('the prefix is empty, or the range has no bounds: to delete every key, pass { all: true }');
-    }
-    const op = { op: 'delete_range', include_end: bounds.includeEnd };
-    for (const name of BOUND_KEYS) {
-      const key = bounds[name];
-      if (key !== undefined) Object.assign(op, member(name, key));
-    }
-    this.ops.push(op);
-    return this;
+    return this.add(deleteRangeOp(range));
   }
 
   /** Moves the last operation to another namespace. */
@@ -113,13 +103,13 @@ export class Batch {
   /** @internal */
   async send(transport: Transport, path: string, how: Sending): Promise<BatchResults> {
     if (this.ops.length === 0) return { versions: [], results: [] };
-    const request = post(`${path}/batch`, { ops: this.ops }, how.isUrgent);
+    const { isUrgent, maxWaitMs, idempotencyKey } = how;
+    const request = post(`${path}/batch`, { ops: this.ops });
     if (how.headers) request.headers = { ...request.headers, ...how.headers };
-    const isReadOnly = this.ops.every(({ op }) => READS.includes(op));
+    const isWrite = this.ops.some(({ op }) => !READS.includes(op));
+    const ownKey = isWrite ? idempotencyKey : undefined;
     try {
-      const reply: BatchReply = await (isReadOnly
-        ? transport.read(request)
-        : transport.write(request, how.idempotencyKey));
+      const reply = await transport.call<BatchReply>({ request: () => request, isWrite, isUrgent, ownKey, maxWaitMs });
       return {
         versions: reply.versions.map((version) => version ?? undefined),
         results: reply.versions.map((_, index) => entryOf(reply.results?.[index])),
@@ -137,8 +127,9 @@ export class Batch {
     return op ? error.about(readMember(op.key, op.key_b64)) : error;
   }
 
-  private add(op: string, key: KeyLike, condition: Condition, members: object = {}): this {
-    this.ops.push(Object.assign(keyOp(op, key, condition), members));
+  /** @internal */
+  add(op: Op): this {
+    this.ops.push(op);
     return this;
   }
 }

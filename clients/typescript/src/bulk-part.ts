@@ -107,9 +107,7 @@ export class BatchPart implements Part {
 
   /** A batch is atomic, so one bad operation fails all. As separate calls, it fails only itself. */
   private async sendSeparately(transport: Transport, path: string): Promise<BulkFailure[]> {
-    const opsByKey = new Map<string, Op[]>();
-    for (const key of this.keys) opsByKey.set(key, []);
-    this.batch.ops.forEach((op, index) => opsByKey.get(this.opKeys[index])?.push(op));
+    const opsByKey = Map.groupBy(this.batch.ops, (_, index) => this.opKeys[index]);
     const sending = [...opsByKey].map(([key, ops]) => sendInOrder(transport, path, key, ops));
     return (await Promise.all(sending)).flat();
   }

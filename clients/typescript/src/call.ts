@@ -25,6 +25,7 @@ import type { Message } from './wire.js';
 const SERVER_MAX_WAIT_MS = 5_000;
 const HINT_TIMEOUT_MS = 1_000;
 const VALID_OWN_KEY = /^[ -~]{1,255}$/;
+const UNCOUNTED: Connection = { release: () => undefined };
 
 export interface Request extends Message {
   /** The result is the finished `Exchange`, and not its JSON. */
@@ -36,7 +37,7 @@ export interface Request extends Message {
 
 /** What a call is to do. Its result is that of the request, or the `Line` of the operation. */
 export interface Work {
-  /** Builds the request with which the call goes alone. */
+  /** Builds the request with which an attempt goes alone. */
   request(): Request;
   /** The same call as an operation, if it may travel in a group. */
   op?: Op;
@@ -49,6 +50,8 @@ export interface Work {
   /** The idempotency key that the caller has chosen. */
   ownKey?: string;
   maxWaitMs?: number;
+  /** How long the request waits in the server. It gets that much more time, and a connection beyond the limit. */
+  waitMs?: number;
   mostAttempts?: number;
   /** It may fail, and has a short timeout of its own. */
   isHint?: boolean;
@@ -74,10 +77,10 @@ export class Call {
     private readonly transport: Transport,
     private readonly work: Work,
   ) {
-    const { session, renewal } = transport;
+    const { session, renewal, timeoutMs } = transport;
     const isPatient = session.isPatient && !renewal && !work.isHint;
     this.session = session;
-    this.deadline = new Deadline(work.isHint ? HINT_TIMEOUT_MS : transport.timeoutMs, { isPatient });
+    this.deadline = new Deadline(work.isHint ? HINT_TIMEOUT_MS : timeoutMs + (work.waitMs ?? 0), { isPatient });
     this.keyOrigin = work.isWrite ? this.chooseKeyOrigin() : 'none';
     if (work.ownKey !== undefined) this.key = { name: 'idempotency_key', text: work.ownKey };
     this.op = work.op;
@@ -140,7 +143,8 @@ export class Call {
   private attempt(): Promise<Outcome> {
     const { dispatcher, route } = this.session;
     const lane: Lane = { kind: this.kind(), isGroupable: this.op !== undefined, plan: this.plan() };
-    this.connection ??= dispatcher.tryAcquire(lane);
+    // Waiters must not block a release, nor the renewals for a dead shard those for a healthy one.
+    this.connection ??= this.work.waitMs || this.transport.renewal ? UNCOUNTED : dispatcher.tryAcquire(lane);
     this.waiter = undefined;
     if (this.connection) return this.sendAlone(lane.plan);
     const { signal } = this.transport;
@@ -150,7 +154,6 @@ export class Call {
   }
 
   private kind(): Kind {
-    if (this.transport.renewal) return 'renewal';
     // Behind a long queue, the key of a write in doubt would grow too old.
     if (this.work.isUrgent || this.retries?.policy.isInDoubt) return 'followUp';
     if (!this.work.op) return 'other';
@@ -163,7 +166,7 @@ export class Call {
       address: policy?.address,
       maxWaitMs: this.maxWaitMs(),
       consistency: this.work.consistency,
-      silenceLimitMs: policy?.silenceLimitMs ?? this.transport.silenceLimitMs,
+      silenceLimitMs: (policy?.silenceLimitMs ?? this.transport.silenceLimitMs) + (this.work.waitMs ?? 0),
       isRepeatable: this.work.isWrite ? this.hasKey() : !this.work.isHint,
       isTrusting: policy?.isTrusting ?? false,
       isRenewal: this.transport.renewal !== undefined,
@@ -196,7 +199,7 @@ export class Call {
 
   private async sendAlone(plan: Plan): Promise<Outcome> {
     const { signal } = this.transport;
-    this.request ??= this.work.request();
+    this.request = this.work.request();
     const flight = new Flight(this.session, this.withKey(this.request), plan, this.deadline.leftMs());
     const { exchange, attempt } = flight;
     const ignoreAbort = signal && onAbort(signal, () => flight.cancel());

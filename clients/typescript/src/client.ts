@@ -10,10 +10,11 @@ import { Lock, type LockOptions } from './lock.js';
 import { Mirror } from './mirror.js';
 import { DEFAULT_PATH, pathOf } from './namespace.js';
 import { type Condition, CONDITIONS, incrementOp, keyOp, type PutOptions } from './op.js';
-import { iterate, type IterationOptions, type RangeOptions, readRange, type Snapshot } from './range.js';
+import { iterate, readPage, readRange } from './range.js';
+import type { IterationOptions, Page, PageOptions, RangeOptions, Snapshot } from './range.js';
 import { Session, type Settings } from './session.js';
 import { type Operation, traced, tracedIteration } from './tracing.js';
-import { Runs } from './transact.js';
+import { Runs, type TransactionResults } from './transact.js';
 import type { Transaction } from './transaction.js';
 import { Transport } from './transport.js';
 import { checkNames, checkOptions, type Entry, type KeyLike, type Value } from './values.js';
@@ -90,8 +91,7 @@ export class Client {
   async delete(key: KeyLike, options: Condition & WriteOptions = {}): Promise<void> {
     checkNames(options, WRITE_OPTIONS);
     const op = keyOp('delete', key, withoutKey(options));
-    const how = { ownKey: options.idempotencyKey };
-    await traced(this.operation('delete'), () => writeKey(this.transport, this.path, op, how));
+    await traced(this.operation('delete'), () => writeKey(this.transport, this.path, op, options.idempotencyKey));
   }
 
   /**
@@ -104,8 +104,8 @@ export class Client {
     checkNames(options, WRITE_OPTIONS);
     if (typeof by !== 'number' && typeof by !== 'bigint') throw new TypeError('by must be an integer or a bigint');
     const op = incrementOp(key, by, withoutKey(options));
-    const how = { ownKey: options.idempotencyKey };
-    const sum = await traced(this.operation('increment'), () => increment(this.transport, this.path, op, how));
+    const send = () => increment(this.transport, this.path, op, options.idempotencyKey);
+    const sum = await traced(this.operation('increment'), send);
     if (typeof by === 'bigint') return BigInt(sum);
     if (Number.isSafeInteger(Number(sum))) return Number(sum);
     throw new RangeError(`the increment was applied, but a number cannot hold its sum ${sum}: add a bigint instead`);
@@ -140,6 +140,11 @@ export class Client {
     return traced(this.operation('read_range'), () => readRange(this.transport, this.path, options));
   }
 
+  /** Reads one page with one request, for example for a web API. `limit` is 1,000 by default. */
+  page(options: PageOptions = {}): Promise<Page> {
+    return traced(this.operation('page'), () => readPage(this.transport, this.path, options));
+  }
+
   async count(options: Bounds & ReadOptions = {}): Promise<number> {
     const consistency = consistencyOf(options, BOUNDS);
     const target = withConsistency(`${this.path}/range?count_only=true${filterOf(options)}`, consistency);
@@ -164,7 +169,12 @@ export class Client {
    * Runs a function as a serializable transaction, and again after a conflict, until the timeout. So the function
    * should have no other effects. If it throws, nothing is written.
    */
-  transact<T>(run: (transaction: Transaction) => T | Promise<T>): Promise<T> {
+  async transact<T>(run: (transaction: Transaction) => T | Promise<T>): Promise<T> {
+    return (await this.transactResults(run)).value;
+  }
+
+  /** Like `transact`, but also returns the version and the result of each write. */
+  transactResults<T>(run: (transaction: Transaction) => T | Promise<T>): Promise<TransactionResults<T>> {
     return traced(this.operation('transact'), () => new Runs(this.transport, this.path).finish(run));
   }
 

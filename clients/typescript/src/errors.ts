@@ -2,6 +2,9 @@
 
 import { showKey } from './key-text.js';
 
+/** How an older server refuses the parameters and members that locks, appends and pages need. */
+const NEW_IN_SERVER = /^"(wait|both_ways)" is not a parameter|^the body .*: unknown field `(if_value|encoding)`/;
+
 /** The body of a server's error. */
 export interface Problem {
   code: string;
@@ -63,7 +66,8 @@ export class OutcomeUnknown extends FirnError {}
 
 export function errorOf(problem: Problem): FirnError {
   const kind = problem.code === 'condition_failed' ? ConditionFailed : FirnError;
-  return new kind(problem.code, problem.detail, problem);
+  const advice = NEW_IN_SERVER.test(problem.detail) ? 'this call needs a server of release 0.1.6 or later: ' : '';
+  return new kind(problem.code, advice + problem.detail, problem);
 }
 
 export function hasCode(error: unknown, codes: string[]): boolean {

@@ -24,8 +24,7 @@ export function isSamePlan(a: Plan, b: Plan): boolean {
     a.consistency === b.consistency &&
     a.silenceLimitMs === b.silenceLimitMs &&
     a.isRepeatable === b.isRepeatable &&
-    a.isTrusting === b.isTrusting &&
-    a.isRenewal === b.isRenewal
+    a.isTrusting === b.isTrusting
   );
 }
 

@@ -11,10 +11,11 @@ export { ConditionFailed, FirnError, OutcomeUnknown, type Problem } from './erro
 export type { Lock, LockOptions } from './lock.js';
 export type { FailoverEvent, RetryEvent } from './log.js';
 export type { Mirror } from './mirror.js';
-export type { Condition, PutOptions } from './op.js';
-export type { IterationOptions, RangeOptions, Snapshot } from './range.js';
+export type { Condition, PutOptions, TtlOptions } from './op.js';
+export type { IterationOptions, Page, PageOptions, RangeOptions, Snapshot } from './range.js';
+export type { TransactionResults } from './transact.js';
 export type { Transaction } from './transaction.js';
 export type { Settings } from './session.js';
-export { Float, pack, type Tuple, type TupleElement, unpack, Uuid } from './tuple.js';
+export { Float, pack, packPartial, type Tuple, type TupleElement, unpack, Uuid } from './tuple.js';
 export { type Entry, Json, type Key, type KeyLike, type Value } from './values.js';
 export type { Watch, WatchEvent, WatchOptions } from './watch.js';

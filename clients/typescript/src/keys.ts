@@ -7,7 +7,7 @@
  */
 
 import type { BatchReply } from './batch.js';
-import type { Request, Work } from './call.js';
+import type { Request } from './call.js';
 import { type Consistency, withConsistency } from './consistency.js';
 import { ConditionFailed, FirnError, hasCode, OutcomeUnknown } from './errors.js';
 import { Exchange } from './exchange.js';
@@ -35,8 +35,6 @@ export interface Source {
   consistency?: Consistency;
   isUrgent?: boolean;
 }
-
-type Writing = Pick<Work, 'isUrgent' | 'ownKey' | 'maxWaitMs'>;
 
 export async function get(transport: Transport, path: string, key: KeyLike, source: Source = {}) {
   const binary = toBinary(key);
@@ -103,33 +101,31 @@ export function put(
 ): Promise<number> {
   const request = largePut(path, key, value, options);
   if (request) return sendLargePut(transport, request, key, ownKey);
-  return writeKey(transport, path, putOp(key, value, options), { ownKey });
+  return writeKey(transport, path, putOp(key, value, options), ownKey);
 }
 
 /** Sends a put or a delete, in a group or as a batch of one operation. Returns its version. */
-export async function writeKey(transport: Transport, path: string, op: Op, how: Writing = {}): Promise<number> {
-  const reply = await sendOp(transport, path, op, how);
+export async function writeKey(transport: Transport, path: string, op: Op, ownKey?: string): Promise<number> {
+  const reply = await sendOp(transport, path, op, ownKey);
   return ('index' in reply ? reply.version : reply.versions[0]) ?? 0;
 }
 
 /** Sends an increment in the same way. Returns the new value, as decimal digits. */
-export async function increment(transport: Transport, path: string, op: Op, how: Writing): Promise<string> {
-  const reply = await sendOp(transport, path, op, how);
+export async function increment(transport: Transport, path: string, op: Op, ownKey?: string): Promise<string> {
+  const reply = await sendOp(transport, path, op, ownKey);
   const entry = entryOf('index' in reply ? reply.entry : reply.results?.[0]);
   if (entry) return entry.text();
   throw new OutcomeUnknown('outcome_unknown', 'the response has no value: check the address and any proxy');
 }
 
-async function sendOp(transport: Transport, path: string, op: Op, how: Writing): Promise<BatchReply | Line> {
+async function sendOp(transport: Transport, path: string, op: Op, ownKey?: string): Promise<BatchReply | Line> {
   try {
     return await transport.call<BatchReply | Line>({
       request: () => post(`${path}/batch`, { ops: [op] }),
       op: isGroupable(op) ? op : undefined,
       namespace: namespaceOf(path),
       isWrite: true,
-      isUrgent: how.isUrgent,
-      ownKey: how.ownKey,
-      maxWaitMs: how.maxWaitMs,
+      ownKey,
     });
   } catch (error) {
     throw error instanceof ConditionFailed ? error.about(readMember(op.key, op.key_b64)) : error;
@@ -147,7 +143,8 @@ function isGroupable(op: Op): boolean {
 
 async function sendLargePut(transport: Transport, request: Request, key: KeyLike, ownKey?: string): Promise<number> {
   try {
-    const version = (await transport.write<Exchange>(request, ownKey)).header('kv-version');
+    const reply = await transport.call<Exchange>({ request: () => request, isWrite: true, ownKey });
+    const version = reply.header('kv-version');
     if (version) return Number(version);
   } catch (error) {
     addIndex(error, [...ERRORS_OF_A_KEY, ...ERRORS_OF_A_PUT]);

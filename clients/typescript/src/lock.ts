@@ -2,21 +2,21 @@
  * A lock is a key whose value is a random ID of its holder. Its token is the version at which the key was created.
  * The holder is recognized by the value, because a move between shards raises the version.
  * The holder counts its time from before each write, so it gives the lock up before the store does.
- * `lock-wait.ts` decides which waiter is next.
  */
 
 import { Batch } from './batch.js';
-import { ConditionFailed, FirnError } from './errors.js';
+import { ConditionFailed, FirnError, OutcomeUnknown } from './errors.js';
 import { showKey } from './key-text.js';
-import { get, writeKey } from './keys.js';
-import { type Claim, LockWait } from './lock-wait.js';
+import { get } from './keys.js';
+import { acquire, type Claim } from './lock-wait.js';
+import { nameOf } from './namespace.js';
 import { keyOp, type Op, putOp } from './op.js';
 import { uniqueId } from './random.js';
-import { Backoff, Notifier, pauseAfter, Stopwatch } from './time.js';
+import { Notifier, pauseAfter, Stopwatch } from './time.js';
 import { traced } from './tracing.js';
 import type { Transaction } from './transaction.js';
-import { Transport } from './transport.js';
-import { checkNames, checkOptions, type Entry, type Key, keyBytes, type KeyLike, toBinary } from './values.js';
+import { post, Transport } from './transport.js';
+import { checkNames, checkOptions, type Key, keyBytes, type KeyLike, toBinary } from './values.js';
 
 /** Shares of the TTL. The store's clock may run faster than ours. */
 const HELD_SHARE = 0.9;
@@ -28,7 +28,7 @@ const WITHOUT_WAITING = { isUrgent: true, maxWaitMs: 0 };
 
 export interface LockOptions {
   ttlMs: number;
-  /** Waiters get the lock about in the order of their arrival. Default: 0, which is one attempt. */
+  /** Waiters get the lock in the order of their arrival. Default: 0, which is one attempt. */
   waitMs?: number;
   /** Extends the lock in the background, and keeps the process running, until it is released or lost. */
   renew?: boolean;
@@ -36,11 +36,13 @@ export interface LockOptions {
 
 /** The time for which the holder can rely on its lock. Once that has ended, it never begins again. */
 class Lease {
-  start = new Stopwatch();
   readonly changed = new Notifier();
   private hasEnded = false;
 
-  constructor(public ttlMs: number) {}
+  constructor(
+    public ttlMs: number,
+    public start = new Stopwatch(),
+  ) {}
 
   msUntil(share: number): number {
     const elapsedMs = this.start.elapsedMs();
@@ -75,10 +77,8 @@ export class Lock {
 
   private constructor(
     private readonly transport: Transport,
-    private readonly path: string,
-    private readonly key: Key,
-    private readonly holder: string,
-    private lease: Lease,
+    private readonly claim: Claim,
+    private readonly lease: Lease,
     /** The fencing token, which is higher for each later holder of the key. */
     readonly token: number,
   ) {}
@@ -86,35 +86,26 @@ export class Lock {
   /** @internal */
   static async take(transport: Transport, path: string, key: KeyLike, options: LockOptions): Promise<Lock> {
     checkNames(options, ['ttlMs', 'waitMs', 'renew']);
-    const { ttlMs, waitMs = 0 } = options;
+    const { ttlMs, waitMs = 0, renew } = options;
     if (typeof waitMs !== 'number' || Number.isNaN(waitMs)) throw new TypeError('waitMs must be a number');
     if (!(ttlMs > 0)) throw new TypeError('a lock needs a positive ttlMs');
     // The caller may reuse its buffer or its array.
     const ownKey = typeof key === 'string' ? key : new Uint8Array(keyBytes(key));
-    const holder = uniqueId();
-    const take = (batch: Batch) => Lock.create(claim, batch, options);
-    const claim: Claim<Lock> = { transport, path, key: ownKey, holder, take };
-    let lock = waitMs > 0 ? await new LockWait(claim, waitMs).finish() : undefined;
-    // Read first, since the server stores the result of each failed write.
-    if (!lock && !(await get(transport, path, ownKey))) lock = await take(new Batch());
-    if (!lock) throw new FirnError('lock_busy', `another holder has the lock ${nameOf(ownKey)}`);
-    return lock;
-  }
-
-  private static async create(claim: Claim<Lock>, batch: Batch, options: LockOptions): Promise<Lock | undefined> {
-    const { transport, path, key, holder } = claim;
-    const { ttlMs } = options;
-    // Last, so that the batch ends with an event that watches show.
-    batch.put(key, holder, { ttlMs, ifAbsent: true });
-    try {
-      const lease = new Lease(ttlMs);
-      const { versions } = await batch.send(transport, path, { isUrgent: true });
-      const lock = new Lock(transport.withSignal(undefined), path, key, holder, lease, versions.at(-1) ?? 0);
-      return await lock.begin(options);
-    } catch (error) {
-      if (error instanceof ConditionFailed) return undefined;
+    const claim = { path, key: ownKey, holder: uniqueId() };
+    const grant = await acquire(transport, claim, ttlMs, waitMs).catch((error) => {
+      // The server may have granted the lock just as the connection was closed.
+      const ops = [holderCheck(claim), keyOp('delete', ownKey, {})];
+      if (error instanceof OutcomeUnknown) void transport.hint(post(`${path}/batch`, { ops }, true));
+      transport.signal?.throwIfAborted();
       throw error;
-    }
+    });
+    if (!grant) throw new FirnError('lock_busy', `another holder has the lock ${show(ownKey)}`);
+    const lease = new Lease(ttlMs, grant.start);
+    const isFresh = grant.start !== undefined && lease.msUntil(renew ? RENEWAL_SHARE : HELD_SHARE) > 0;
+    const lock = new Lock(transport.withSignal(undefined), claim, isFresh ? lease : new Lease(ttlMs), grant.token);
+    if (!isFresh) await lock.rewrite(lock.transport);
+    if (renew) void lock.renew();
+    return lock;
   }
 
   /** Whether the holder can still rely on the lock. This sends no request, and never turns true again. */
@@ -130,7 +121,7 @@ export class Lock {
 
   /** Is aborted with `lock_lost` when the lock is lost or released. */
   get signal(): AbortSignal {
-    const abort = () => this.controller?.abort(this.lostError());
+    const abort = () => this.controller?.abort(this.lose());
     if (!this.controller) {
       this.controller = new AbortController();
       void this.lost.then(abort);
@@ -139,16 +130,12 @@ export class Lock {
     return this.controller.signal;
   }
 
-  /** Lets a transaction commit only while this lock is held. */
+  /** Lets a transaction commit only while this lock is held. Renewals cause no conflict. */
   async check(transaction: Transaction): Promise<void> {
-    if (transaction.path !== this.path) throw new TypeError('the lock and the transaction are in different namespaces');
-    const entry = await transaction.get(this.key);
-    if (!this.isOwn(entry)) {
-      // A snapshot may be older than the lock.
-      if (!transaction.source.at) this.lease.end();
-      throw this.lostError();
-    }
-    transaction.locks.set(toBinary(this.key), this.holder);
+    const { path, key, holder } = this.claim;
+    const entry = await transaction.read('get', () => get(transaction.run.transport, path, key, { isUrgent: true }));
+    if (!entry || toBinary(entry.value) !== holder) throw this.lose();
+    transaction.run.lockChecks.set(holder, { ...holderCheck(this.claim), ns: nameOf(path) });
   }
 
   /** Makes the lock expire `ttlMs` from now. Later renewals use this TTL. */
@@ -160,8 +147,7 @@ export class Lock {
   release(): Promise<void> {
     this.isReleased = true;
     this.lease.end();
-    const remove = (ifVersion: number) => keyOp('delete', this.key, { ifVersion });
-    return this.traced('release_lock', () => this.ifHeld(this.transport, remove));
+    return this.traced('release_lock', () => this.ifHeld(this.transport, keyOp('delete', this.claim.key, {})));
   }
 
   /** Releases the lock, unless `release` was called. So a block whose lock has expired ends with `lock_lost`. */
@@ -170,17 +156,7 @@ export class Lock {
   }
 
   private traced(name: string, run: () => Promise<void>): Promise<void> {
-    return traced({ name, session: this.transport.session, path: this.path }, run);
-  }
-
-  private async begin({ ttlMs, renew }: LockOptions): Promise<this> {
-    // A retry gets the first attempt's result, even if that lock has expired since.
-    if (this.lease.msUntil(renew ? RENEWAL_SHARE : HELD_SHARE) === 0) {
-      this.lease = new Lease(ttlMs);
-      await this.rewrite(this.transport);
-    }
-    if (renew) void this.renew();
-    return this;
+    return traced({ name, session: this.transport.session, path: this.claim.path }, run);
   }
 
   private async renew(): Promise<void> {
@@ -207,40 +183,29 @@ export class Lock {
     const start = new Stopwatch();
     // The store may apply a shorter TTL even if the call fails.
     if (ttlMs > 0 && ttlMs * HELD_SHARE < this.lease.msUntil(HELD_SHARE)) this.lease.restart(start, ttlMs);
-    await this.ifHeld(transport, (ifVersion) => putOp(this.key, this.holder, { ttlMs, ifVersion }));
+    await this.ifHeld(transport, putOp(this.claim.key, this.claim.holder, { ttlMs }));
     this.lease.restart(start, ttlMs);
   }
 
-  /**
-   * A compare-and-swap loop. Both of its calls can travel in groups, so that the locks of a dead shard keep no
-   * connection from those of a healthy one.
-   */
-  private async ifHeld(transport: Transport, write: (ifVersion: number) => Op): Promise<void> {
-    const backoff = new Backoff(transport.timeoutMs);
-    for (;;) {
-      const entry = await get(transport, this.path, this.key, { isUrgent: true });
-      if (!this.isOwn(entry)) {
-        this.lease.end();
-        throw this.lostError();
-      }
-      try {
-        await writeKey(transport, this.path, write(entry.version), WITHOUT_WAITING);
-        return;
-      } catch (error) {
-        if (!(error instanceof ConditionFailed) || backoff.timeLeftMs() === 0) throw error;
-      }
+  private async ifHeld(transport: Transport, write: Op): Promise<void> {
+    try {
+      await new Batch().add(holderCheck(this.claim)).add(write).send(transport, this.claim.path, WITHOUT_WAITING);
+    } catch (error) {
+      throw error instanceof ConditionFailed ? this.lose() : error;
     }
   }
 
-  private isOwn(entry: Entry | undefined): entry is Entry {
-    return entry !== undefined && toBinary(entry.value) === this.holder;
-  }
-
-  private lostError(): FirnError {
-    return new FirnError('lock_lost', `the lock ${nameOf(this.key)} is no longer held`);
+  /** Ends the lease, and returns the error that says so. */
+  private lose(): FirnError {
+    this.lease.end();
+    return new FirnError('lock_lost', `the lock ${show(this.claim.key)} is no longer held`);
   }
 }
 
-function nameOf(key: Key): string {
+function holderCheck({ key, holder }: Claim): Op {
+  return { ...keyOp('check', key, {}), if_value: holder };
+}
+
+function show(key: Key): string {
   return typeof key === 'string' ? key : showKey(key);
 }

@@ -8,7 +8,11 @@ export function pathOf(namespace: string): string {
   return PREFIX + encodeURIComponent(namespace);
 }
 
+export function nameOf(path: string): string {
+  return decodeURIComponent(path.slice(PREFIX.length));
+}
+
 /** Returns nothing for the default namespace, which an operation need not name. */
 export function namespaceOf(path: string): string | undefined {
-  return path === DEFAULT_PATH ? undefined : decodeURIComponent(path.slice(PREFIX.length));
+  return path === DEFAULT_PATH ? undefined : nameOf(path);
 }

@@ -1,5 +1,7 @@
 /** Operations in the JSON that batches and groups share, and the options from which they are built. */
 
+import { BOUND_KEYS, BOUNDS, type Bounds, toByteBounds } from './bounds.js';
+import { isTuple } from './tuple.js';
 import { checkNames, checkOptions, keyBytes, type KeyLike, member, type Value } from './values.js';
 
 /** About what the names of its members and its idempotency key add to an operation. */
@@ -14,9 +16,11 @@ export interface Condition {
   ifVersion?: number;
 }
 
-export interface PutOptions extends Condition {
+export interface TtlOptions {
   ttlMs?: number;
 }
+
+export interface PutOptions extends Condition, TtlOptions {}
 
 export interface Op {
   op: string;
@@ -24,6 +28,7 @@ export interface Op {
   key_b64?: string;
   value?: string;
   value_b64?: string;
+  type?: string;
   if_version?: number;
   [member: string]: unknown;
 }
@@ -68,6 +73,36 @@ export function incrementOp(key: KeyLike, by: number | bigint, condition: Condit
   }
   const op = keyOp('increment', key, condition);
   op.by = String(by);
+  return op;
+}
+
+export function appendOp(counter: KeyLike, prefix: KeyLike, value: Value, options: TtlOptions): Op {
+  checkOptions(options, ['ttlMs']);
+  const encoding = isTuple(prefix) ? 'tuple' : 'decimal';
+  return { ...putOp(counter, value, options), op: 'append', ...member('prefix', keyBytes(prefix)), encoding };
+}
+
+export function expireOp(key: KeyLike, ttlMs: number, condition: Condition): Op {
+  return { ...keyOp('expire', key, condition), ttl: duration(ttlMs) };
+}
+
+export function deleteRangeOp(range: Bounds | { all: true }): Op {
+  if ('all' in range) {
+    if (range.all !== true || Object.keys(range).length > 1) throw new TypeError('all must be true, and alone');
+    return { op: 'delete_range', all: true };
+  }
+  checkOptions(range, BOUNDS);
+  const bounds = toByteBounds(range);
+  const { prefix, start = '', end } = bounds;
+  const isBounded = prefix === undefined ? start.length > 0 || end !== undefined : prefix.length > 0;
+  if (!isBounded) {
+    throw new TypeError('the prefix is empty, or the range has no bounds: to delete every key, pass { all: true }');
+  }
+  const op = { op: 'delete_range', include_end: bounds.includeEnd };
+  for (const name of BOUND_KEYS) {
+    const key = bounds[name];
+    if (key !== undefined) Object.assign(op, member(name, key));
+  }
   return op;
 }
 

@@ -17,7 +17,8 @@ const ONLY_ELSEWHERE = ['log_poisoned', 'version_too_old'];
 const RETRIED = [...FAIL_OVER, ...WAIT, ...ONLY_ELSEWHERE];
 const ONLY_SOME_KEYS = ['no_leader', 'key_locked'];
 const KEY_REFUSED = 'unsupported';
-const STORED_RESULTS = ['condition_failed', 'wrong_type', 'invalid_argument'];
+/** The server looks for a stored result before it reports one of these, so no earlier attempt has succeeded. */
+const CERTAIN = ['condition_failed', 'wrong_type', 'invalid_argument', 'lock_busy'];
 
 const SHORTEST_BACKOFF_MS = 10;
 const LONGEST_BACKOFF_MS = 1000;
@@ -191,8 +192,7 @@ export class Policy {
   }
 
   private giveUp(code: string, decision: Decision): Decision {
-    // The server stores these errors under the idempotency key, so no earlier attempt can have succeeded.
-    const isCertain = !this.isInDoubt || STORED_RESULTS.includes(code);
+    const isCertain = !this.isInDoubt || CERTAIN.includes(code);
     return { ...decision, action: isCertain ? 'fail' : 'unknown' };
   }
 }

@@ -4,7 +4,6 @@ import { BOUNDS, type Bounds, filterOf } from './bounds.js';
 import type { Request } from './call.js';
 import { type Consistency, consistencyOf, type ReadOptions, withConsistency } from './consistency.js';
 import { hasCode } from './errors.js';
-import { hasQueueKey } from './lock-queue.js';
 import { Backoff } from './time.js';
 import type { Transport } from './transport.js';
 import { Entry, type EntryBody } from './values.js';
@@ -29,6 +28,20 @@ export interface RangeOptions extends Bounds {
 export interface IterationOptions extends RangeOptions, ReadOptions {
   /** With `false`, each page shows its own instant, and nothing expires. */
   snapshot?: boolean;
+  /** Is called once, before the first entry, with the token from which `watch` reports exactly the later changes. */
+  onWatchToken?: (token: string) => unknown;
+}
+
+export interface PageOptions extends Omit<RangeOptions, 'page'>, ReadOptions {
+  /** That of an earlier page with the same bounds and direction. Without it, the page is the first. */
+  cursor?: string | null;
+}
+
+/** A cursor is missing at that end of the range. It holds no state in the server, and never expires. */
+export interface Page {
+  entries: Entry[];
+  nextCursor: string | undefined;
+  previousCursor: string | undefined;
 }
 
 /** The entries of a range at one instant. `watchAfter` continues it, and `Batch.checkRange` checks it. */
@@ -42,9 +55,10 @@ export interface Snapshot {
   options: RangeOptions;
 }
 
-interface Page {
+interface PageReply {
   entries: EntryBody[];
   next_cursor: string | null;
+  previous_cursor?: string;
   snapshot?: string;
   watch_token?: string;
   fingerprint: string;
@@ -57,19 +71,16 @@ interface Reading {
   consistency?: Consistency;
   fingerprints?: boolean;
   watchToken?: boolean;
+  bothWays?: boolean;
   isUrgent?: boolean;
-}
-
-function visibleEntries(page: Page): EntryBody[] {
-  return page.entries.filter((body) => !hasQueueKey(body));
 }
 
 class Pages {
   isDone = false;
+  cursor: string | null = null;
   private readonly target: string;
   private readonly size: number;
   private left: number;
-  private cursor: string | null = null;
   private snapshot: string | undefined;
   private usedAt = 0;
   private timer: ReturnType<typeof setTimeout> | undefined;
@@ -86,15 +97,15 @@ class Pages {
     this.target = `${path}/range?reverse=${options.reverse ?? false}${filterOf(options)}`;
     this.target = withConsistency(this.target, reading.consistency);
     if (reading.fingerprints) this.target += '&fingerprint=true';
+    if (reading.bothWays) this.target += '&both_ways=true';
     if (reading.at) this.target += `&at=${encodeURIComponent(reading.at)}`;
   }
 
-  async next(): Promise<Page> {
+  async next(): Promise<PageReply> {
     this.usedAt = performance.now();
     const page = await this.readPage();
     this.cursor = page.next_cursor;
     this.snapshot = page.snapshot;
-    page.entries = visibleEntries(page);
     this.left -= page.entries.length;
     this.isDone = this.cursor === null || this.left <= 0;
     if (this.timer === undefined) this.startTimer();
@@ -137,26 +148,19 @@ class Pages {
     return this.transport.hint(this.request('snapshot=true&count_only=true&limit=1'));
   }
 
-  private async readPage(): Promise<Page> {
+  private async readPage(): Promise<PageReply> {
     const limit = Math.min(this.size, this.left);
     if (!this.reading.snapshot) return this.transport.read(this.request(`limit=${limit}`));
     const mayBeOnlyPage = limit === this.left && !this.cursor;
     if (mayBeOnlyPage && !this.reading.watchToken) {
-      // One page is consistent by itself, but large values and the queues of locks can cut it short.
-      const page = await this.transport.read<Page>(this.request(`limit=${limit}`));
-      if (visibleEntries(page).length === limit || page.next_cursor === null) return page;
-    } else if (mayBeOnlyPage) {
-      const page = await this.readFromSnapshot(limit, 'last-page');
-      // A full page has no cursor then, so one with the queue of a lock must be read again.
-      if (visibleEntries(page).length === limit || page.entries.length < limit) return page;
+      // One page is consistent by itself, but large values can cut it short.
+      const page = await this.transport.read<PageReply>(this.request(`limit=${limit}`));
+      if (page.entries.length === limit || page.next_cursor === null) return page;
     }
-    return this.readFromSnapshot(limit, this.reading.watchToken ? undefined : 'no-watch-token');
-  }
-
-  private readFromSnapshot(limit: number, prefer: string | undefined): Promise<Page> {
     const request = this.request(`snapshot=true&limit=${limit}`);
     request.opensSnapshot = !this.cursor;
-    if (prefer) request.headers = { ...request.headers, prefer };
+    if (!this.reading.watchToken) request.headers = { ...request.headers, prefer: 'no-watch-token' };
+    else if (mayBeOnlyPage) request.headers = { prefer: 'last-page' };
     return this.transport.read(request);
   }
 
@@ -173,12 +177,28 @@ export function freeSnapshot(transport: Transport, snapshot: string): Promise<vo
   return transport.hint({ method: 'DELETE', target: `/v1/snapshots/${encodeURIComponent(snapshot)}`, isUrgent: true });
 }
 
+export async function readPage(transport: Transport, path: string, { cursor, ...options }: PageOptions): Promise<Page> {
+  const consistency = consistencyOf(options, [...BOUNDS, 'reverse', 'keysOnly', 'limit']);
+  const reading = { snapshot: false, bothWays: true, consistency };
+  const pages = new Pages(transport, path, { ...options, page: options.limit }, reading);
+  // It may come from a stranger. Escaping changes no real cursor, and lets the server refuse any other text.
+  pages.cursor = encodeURIComponent(cursor?.toWellFormed() ?? '');
+  const { entries, next_cursor: next, previous_cursor: previousCursor } = await pages.next();
+  return { entries: entries.map((body) => new Entry(body)), nextCursor: next ?? undefined, previousCursor };
+}
+
 export async function* iterate(transport: Transport, path: string, options: IterationOptions) {
-  const consistency = consistencyOf(options, [...RANGE_OPTIONS, 'snapshot']);
-  const pages = new Pages(transport, path, options, { snapshot: options.snapshot !== false, consistency });
+  const consistency = consistencyOf(options, [...RANGE_OPTIONS, 'snapshot', 'onWatchToken']);
+  let { onWatchToken } = options;
+  const reading = { snapshot: options.snapshot !== false, watchToken: onWatchToken !== undefined, consistency };
+  if (reading.watchToken && !reading.snapshot) throw new TypeError('onWatchToken needs a snapshot');
+  const pages = new Pages(transport, path, options, reading);
   try {
     while (!pages.isDone) {
-      for (const body of (await pages.next()).entries) {
+      const page = await pages.next();
+      await onWatchToken?.(page.watch_token ?? '');
+      onWatchToken = undefined;
+      for (const body of page.entries) {
         if (pages.isIdle()) await pages.keepAlive();
         transport.signal?.throwIfAborted();
         yield new Entry(body);

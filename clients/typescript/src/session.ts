@@ -4,11 +4,11 @@ import { encodeText } from './bytes.js';
 import { Dispatcher } from './dispatcher.js';
 import { Exchange, type Timer } from './exchange.js';
 import { sendGroup } from './group.js';
-import { LockLines } from './lock-line.js';
 import { hasOwnDispatcher, hasOwnFetch, nodeWire } from './node.js';
 import { randomId } from './random.js';
 import { Budget, Route } from './retry.js';
 import { Prober } from './silence.js';
+import type { Notifier } from './time.js';
 import { Turns } from './turns.js';
 import { checkNames } from './values.js';
 import { USER_AGENT } from './version.js';
@@ -47,7 +47,8 @@ export class Session {
   readonly dispatcher: Dispatcher;
   readonly budget = new Budget();
   readonly turns = new Turns();
-  readonly lockLines = new LockLines();
+  /** For each lock, the callers that are taking it, in the order of their arrival. */
+  readonly lockLines = new Map<string, Set<Notifier>>();
   lastAttempt = 0;
   private knownId: string | undefined;
   // Hidden from `console.log`.

@@ -50,15 +50,12 @@ export class Prober {
 /** Ends an attempt that has had no sign of life for the silence limit, or no byte for the rest of the call's time. */
 export class Silence implements Timer {
   stepMs = 0;
-  private readonly limitMs: number;
-  private readonly isRepeatable: boolean;
   private readonly intervalMs: number;
   /**
    * Any answer to a probe is a sign of life, as long as all come from one node. The request may wait in front of the
    * node, or the node may be too old to list it.
    */
   private isTrusting: boolean;
-  private readonly isRenewal: boolean;
   /**
    * A renewal stops probing once a probe has not listed it. A round-robin load balancer would otherwise give its two
    * probes to the two live nodes of three, and so each of its retries to the frozen one.
@@ -71,14 +68,11 @@ export class Silence implements Timer {
   constructor(
     private readonly prober: Prober,
     private readonly number: number,
-    patience: Patience,
+    private readonly patience: Patience,
     private readonly timeoutMs: number,
   ) {
-    this.limitMs = patience.silenceLimitMs;
-    this.isRepeatable = patience.isRepeatable;
     this.isTrusting = patience.isTrusting;
-    this.isRenewal = patience.isRenewal;
-    this.intervalMs = Math.min(PROBE_INTERVAL_MS, this.limitMs / 4, this.timeoutMs);
+    this.intervalMs = Math.min(PROBE_INTERVAL_MS, patience.silenceLimitMs / 4, this.timeoutMs);
     this.onBytes();
   }
 
@@ -89,11 +83,12 @@ export class Silence implements Timer {
   }
 
   onStep(isConnected: boolean): boolean {
-    if (this.isRepeatable || !isConnected) this.unheardMs += this.stepMs;
+    const { isRepeatable, silenceLimitMs } = this.patience;
+    if (isRepeatable || !isConnected) this.unheardMs += this.stepMs;
     const timeLeftMs = this.deadline - performance.now();
-    if (timeLeftMs <= 0 || this.unheardMs >= this.limitMs) return false;
+    if (timeLeftMs <= 0 || this.unheardMs >= silenceLimitMs) return false;
     this.stepMs = Math.min(this.intervalMs, timeLeftMs);
-    if (isConnected && this.unheardMs >= this.limitMs / 3) {
+    if (isConnected && this.unheardMs >= silenceLimitMs / 3) {
       this.prober.listening.add(this);
       if (this.wantsProbes) void this.prober.probeIfDue(this.intervalMs);
     }
@@ -105,7 +100,7 @@ export class Silence implements Timer {
     if (this.node !== node) this.isTrusting = false;
     const isListed = numbers.includes(String(this.number));
     if (this.isTrusting || isListed) this.unheardMs = 0;
-    if (this.isRenewal) this.wantsProbes = isListed;
+    if (this.patience.isRenewal) this.wantsProbes = isListed;
   }
 
   stop(): void {

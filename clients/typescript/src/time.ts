@@ -27,8 +27,14 @@ export function atEndOfTurn(run: () => void): void {
 
 /** Uses two clocks: the monotonic one stops while the machine sleeps, and the wall clock may be set back. */
 export class Stopwatch {
-  private readonly monotonic = performance.now();
-  private readonly wall = Date.now();
+  constructor(
+    private readonly monotonic = performance.now(),
+    private readonly wall = Date.now(),
+  ) {}
+
+  delayedBy(ms: number): Stopwatch {
+    return new Stopwatch(this.monotonic + ms, this.wall + ms);
+  }
 
   elapsedMs(): number {
     return Math.max(performance.now() - this.monotonic, Date.now() - this.wall);
@@ -57,13 +63,17 @@ export class Backoff {
 
   constructor(private readonly timeoutMs: number) {}
 
+  elapsedMs(): number {
+    return performance.now() - this.start;
+  }
+
   timeLeftMs(): number {
-    return Math.max(0, this.start + this.timeoutMs - performance.now());
+    return Math.max(0, this.timeoutMs - this.elapsedMs());
   }
 
   /** Returns whether there is time for another attempt. */
   async wait(signal?: AbortSignal): Promise<boolean> {
-    const pauseMs = pauseAfter(performance.now() - this.start);
+    const pauseMs = pauseAfter(this.elapsedMs());
     const leftMs = this.timeLeftMs();
     await sleep(Math.min(pauseMs, leftMs), signal);
     return pauseMs < leftMs;

@@ -8,7 +8,7 @@
  */
 
 import { FirnError } from './errors.js';
-import { namespaceOf } from './namespace.js';
+import { nameOf } from './namespace.js';
 import type { Session } from './session.js';
 import { NAME, VERSION } from './version.js';
 
@@ -106,7 +106,7 @@ class CallSpan {
   private readonly firstAddress: number;
 
   constructor(provider: Provider, { name, session, path, size = 1 }: Operation) {
-    const namespace = namespaceOf(path) ?? 'default';
+    const namespace = nameOf(path);
     const attributes = currentServer(session);
     attributes['db.system.name'] = 'firndb';
     attributes['db.operation.name'] = name;

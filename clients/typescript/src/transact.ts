@@ -1,16 +1,18 @@
 /**
  * Runs the function of a transaction until one run stands.
  *
- * A run without writes that loses a conflict is repeated on a snapshot, where it cannot lose. One with writes is not,
- * since a snapshot would only lengthen its race. It waits for its turn among the client's other transactions. During
- * that turn, it asks the store to hold back younger writers.
+ * A run without writes that loses a conflict is repeated on a snapshot, where it cannot lose, unless it has read
+ * another namespace. One with writes is not, since a snapshot would only lengthen its race. It waits for its turn among
+ * the client's other transactions. During that turn, it asks the store to hold back younger writers.
  */
 
-import { ConditionFailed, hasCode } from './errors.js';
+import type { BatchResults } from './batch.js';
+import { hasCode } from './errors.js';
 import { randomId } from './random.js';
 import { freeSnapshot } from './range.js';
+import { Run } from './run.js';
 import { Backoff, sleep } from './time.js';
-import { Transaction } from './transaction.js';
+import type { Transaction } from './transaction.js';
 import type { Transport } from './transport.js';
 import type { Ticket, Turns } from './turns.js';
 
@@ -22,11 +24,15 @@ const RESERVATION_MARGIN_MS = 250;
 const NO_WAIT = { 'kv-max-wait': '0' };
 const NEEDS_SNAPSHOT = ['condition_failed', 'limit_exceeded', 'body_too_large'];
 
+/** The function's result, and those of its writes, by the index that each has returned. */
+export interface TransactionResults<T> extends BatchResults {
+  value: T;
+}
+
 export class Runs {
   private readonly time: Backoff;
   private readonly turns: Turns;
   private readonly id = randomId();
-  private readonly beganAt = performance.now();
   private count = 0;
   private startedAt = 0;
   private ticket: Ticket | undefined;
@@ -42,68 +48,68 @@ export class Runs {
     this.turns = transport.session.turns;
   }
 
-  async finish<T>(work: (transaction: Transaction) => T | Promise<T>): Promise<T> {
+  async finish<T>(work: (transaction: Transaction) => T | Promise<T>): Promise<TransactionResults<T>> {
     try {
       for (;;) {
         this.transport.signal?.throwIfAborted();
         const isUrgent = this.count > 0;
-        const run = new Transaction(this.transport, this.path, { at: this.snapshot, isUrgent });
+        const run = new Run(this.transport, this.path, { at: this.snapshot, isUrgent });
         this.count++;
         this.startedAt = performance.now();
-        const result = Promise.resolve(run).then(work);
+        const result = Promise.resolve(run.view(this.path)).then(work);
         const [outcome] = await Promise.allSettled([result]);
-        run.end({ keepsWrites: outcome.status === 'fulfilled' });
+        run.hasEnded = true;
+        if (outcome.status === 'rejected') run.writes.length = 0;
         if (this.snapshot) await freeSnapshot(this.transport, this.snapshot);
         this.snapshot = undefined;
         if (outcome.status === 'fulfilled' && isGenerator(outcome.value) && run.isUnused()) {
           throw new TypeError('the function returned a generator, and has not run: return a result or a promise');
         }
-        if (await this.settle(run)) return await result;
+        const results = await this.settle(run);
+        if (results) return { value: await result, ...results };
       }
     } finally {
       this.replaceTicket(undefined);
     }
   }
 
-  /** Returns whether the run stands. Otherwise prepares the next. */
-  private async settle(run: Transaction): Promise<boolean> {
+  /** Returns the results of a run that stands. Otherwise prepares the next. */
+  private async settle(run: Run): Promise<BatchResults | undefined> {
     if (run.voidedBy) {
       if (this.isLate()) throw run.voidedBy;
       await this.pause();
-      await this.openSnapshot();
-      return false;
+      await this.openSnapshot(run);
+      return undefined;
     }
-    const ticket = run.hasWrites() ? run.ticket() : undefined;
+    const ticket = run.hasWrites() ? run.view(this.path).ticket() : undefined;
     const mustYield = ticket && !this.ticket && !this.isLate() && this.turns.wouldDisturb(ticket);
     try {
-      if (!mustYield) {
-        await run.commit(this.time, ticket ? this.claim() : NO_WAIT);
-        return true;
-      }
+      if (!mustYield) return await run.commit(ticket ? this.claim() : NO_WAIT);
     } catch (error) {
-      if (!run.hasWrites() && hasCode(error, NEEDS_SNAPSHOT) && (await this.openSnapshot())) return false;
-      if (!(error instanceof ConditionFailed)) throw error;
+      if (!ticket && hasCode(error, NEEDS_SNAPSHOT) && (await this.openSnapshot(run))) return undefined;
+      if (!run.isConflict(error)) throw error;
       if (this.isLate()) throw error.prefixed(`the transaction timed out after ${this.count} runs, in a conflict over`);
     }
     if (ticket && this.spareRuns > 0) {
       this.spareRuns--;
-      return false;
+      return undefined;
     }
     this.replaceTicket(ticket);
     if (!mustYield) await this.pause();
     if (ticket) await this.turns.wait(ticket, this.time.timeLeftMs() / 2, this.transport.signal);
-    return false;
+    return undefined;
   }
 
   /** Only a run that would be repeated at once reserves its keys. */
   private claim(): Record<string, string> {
-    const ageMs = Math.floor(performance.now() - this.beganAt);
+    const ageMs = Math.floor(this.time.elapsedMs());
     const runMs = Math.floor(performance.now() - this.startedAt);
     const reserves = this.spareRuns > 0 && ageMs >= RESERVING_AGE_MS;
     return { 'kv-transaction': `${this.id},${ageMs},${reserves ? 2 * runMs + RESERVATION_MARGIN_MS : 0}` };
   }
 
-  private async openSnapshot(): Promise<boolean> {
+  private async openSnapshot(run: Run): Promise<boolean> {
+    if (run.hasReadOtherNamespace()) return false;
     // The first one is granted after the timeout too, so that a slow function finishes.
     if (this.hasHadSnapshot && this.isLate()) return false;
     const request = { method: 'POST', target: `${this.path}/snapshots`, opensSnapshot: true };

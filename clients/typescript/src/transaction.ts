@@ -1,176 +1,189 @@
-/**
- * One run of an optimistic transaction.
- *
- * A transaction records what it reads, and buffers what it writes. It commits as one batch, whose conditions are the
- * versions and the range fingerprints that it has read. Before that, its reads may contradict each other, and therefore
- * even a result without writes, or an exception, is validated, unless the run has read a snapshot.
- */
+/** The reads and writes of a transaction in one namespace. `run.ts` commits them. */
 
-import { Batch } from './batch.js';
-import { contains } from './bounds.js';
-import { ConditionFailed, type FirnError, hasCode } from './errors.js';
-import { get, type Source } from './keys.js';
+import type { Batch } from './batch.js';
+import { type Bounds, toByteBounds } from './bounds.js';
+import { type FirnError, hasCode } from './errors.js';
+import { get, multiGet, type Source } from './keys.js';
+import { nameOf, pathOf } from './namespace.js';
+import { appendOp, deleteRangeOp, expireOp, incrementOp, keyOp, type Op, putOp, type TtlOptions } from './op.js';
+import { entryAfter, OwnWrites } from './own-writes.js';
 import { RANGE_OPTIONS, type RangeOptions, readRange, type Snapshot } from './range.js';
-import type { Backoff } from './time.js';
+import type { Run } from './run.js';
 import { traced } from './tracing.js';
-import type { Transport } from './transport.js';
 import { Ticket } from './turns.js';
-import { checkOptions, checkValue, Entry, fromBinary, type KeyLike, member, toBinary, type Value } from './values.js';
+import { checkOptions, type Entry, fromBinary, type KeyLike, toBinary, type Value } from './values.js';
 
-const SNAPSHOT_LOST = ['snapshot_expired'];
-
-interface Put {
-  value: Value;
-  ttlMs: number | undefined;
-}
-
-/** One run of the function of `transact`. Reads see its own writes, with version 0 and no expiry time. */
+/**
+ * One run of the function of `transact`. Reads see its own puts, deletes and increments, with version 0 and no expiry
+ * time. Each write returns its index in the `versions` and `results` of `transactResults`.
+ */
 export class Transaction {
   /** @internal */
-  readonly path: string;
-  /** @internal The holder of each lock that was checked. */
-  readonly locks = new Map<string, string>();
-  /** @internal The error that has cost this run its snapshot. The function may have caught it. */
-  voidedBy: FirnError | undefined;
+  readonly run: Run;
   /** @internal */
-  readonly source: Source;
-  private readonly transport: Transport;
+  readonly path: string;
+  private readonly source: Source;
+  private readonly ns: string | undefined;
   private readonly reads = new Map<string, Entry | undefined>();
   private readonly ranges: Snapshot[] = [];
-  private readonly writes = new Map<string, Put | undefined>();
-  private hasEnded = false;
+  private readonly own = new OwnWrites();
 
   /** @internal */
-  constructor(transport: Transport, path: string, source: Source) {
-    this.transport = transport;
+  constructor(run: Run, path: string) {
+    this.run = run;
     this.path = path;
-    this.source = source;
+    this.source = path === run.path ? run.source : { isUrgent: run.source.isUrgent };
+    this.ns = path === run.path ? undefined : nameOf(path);
+  }
+
+  /** The same transaction in another namespace. */
+  namespace(name: string): Transaction {
+    return this.run.view(pathOf(name));
   }
 
   async get(key: KeyLike): Promise<Entry | undefined> {
-    this.requireRunning();
-    const binary = toBinary(key);
-    if (this.writes.has(binary)) return ownEntry(binary, this.writes.get(binary));
-    if (!this.reads.has(binary)) {
-      const entry = await this.read('get', () => get(this.transport, this.path, key, this.source));
-      // A concurrent read of the key may have finished first.
-      if (!this.reads.has(binary)) this.reads.set(binary, entry);
-    }
-    return this.reads.get(binary);
+    const read = async () => [await get(this.run.transport, this.path, key, this.source)];
+    return (await this.readKeys('get', [key], read))[0];
+  }
+
+  multiGet(keys: readonly KeyLike[]): Promise<(Entry | undefined)[]> {
+    const read = (unread: KeyLike[]) => multiGet(this.run.transport, this.path, unread, this.source);
+    return this.readKeys('multi_get', keys, read);
   }
 
   /** Reads a range. A key that is added to the part that was read is a conflict too. */
   async range(options: RangeOptions = {}): Promise<Entry[]> {
-    this.requireRunning();
     checkOptions(options, RANGE_OPTIONS);
-    const own = [...this.writes].filter(([key]) => contains(options, key));
-    const stored = { ...options };
-    if (stored.limit) stored.limit += own.filter(([, put]) => put === undefined).length;
-    const reading = { ...this.source, snapshot: !this.source.at, fingerprints: true };
-    const snapshot = await this.read('range', () => readRange(this.transport, this.path, stored, reading));
-    this.ranges.push(snapshot);
-    const merged = new Map<string, Entry | undefined>(snapshot.entries.map((entry) => [toBinary(entry.key), entry]));
-    for (const [key, put] of own) merged.set(key, ownEntry(key, put, options));
-    const keys = [...merged.keys()].sort();
+    const own = this.own.within(options);
+    const stored = await this.readStored({ ...options }, own);
+    const keys = [...new Set([...stored.keys(), ...own.changes.keys()])].sort();
     if (options.reverse) keys.reverse();
-    return keys.flatMap((key) => merged.get(key) ?? []).slice(0, options.limit);
+    const entries = keys.flatMap((key) => entryAfter(own.changeOf(key), key, stored.get(key), options.keysOnly) ?? []);
+    return entries.slice(0, options.limit);
   }
 
-  put(key: KeyLike, value: Value, options: { ttlMs?: number } = {}): void {
+  put(key: KeyLike, value: Value, options: TtlOptions = {}): number {
     checkOptions(options, ['ttlMs']);
-    checkValue(value);
-    // The caller may reuse its buffer.
-    this.write(key, { value: value instanceof Uint8Array ? new Uint8Array(value) : value, ttlMs: options.ttlMs });
+    return this.replace(toBinary(key), putOp(key, value, options));
   }
 
-  delete(key: KeyLike): void {
-    this.write(key, undefined);
+  delete(key: KeyLike): number {
+    return this.replace(toBinary(key), keyOp('delete', key, {}));
+  }
+
+  /** Adds to a decimal 64-bit integer without reading it, so it causes no conflict. */
+  increment(key: KeyLike, by: number | bigint = 1): number {
+    const index = this.write(incrementOp(key, by, {}));
+    this.own.add(toBinary(key), by);
+    return index;
+  }
+
+  /** Like `Batch.append`. It causes no conflict, and reads do not see the new key. */
+  append(counter: KeyLike, prefix: KeyLike, value: Value, options: TtlOptions = {}): number {
+    const index = this.write(appendOp(counter, prefix, value, options));
+    this.own.add(toBinary(counter), 1);
+    return index;
+  }
+
+  /** Sets the TTL of a key. If that is missing, the transaction fails with `ConditionFailed`, and is not repeated. */
+  expire(key: KeyLike, ttlMs: number): number {
+    return this.write(expireOp(key, ttlMs, {}));
+  }
+
+  /** Removes the TTL of a key, which must exist as for `expire`. */
+  persist(key: KeyLike): number {
+    return this.write(keyOp('persist', key, {}));
+  }
+
+  /** Deletes a range. Only `{ all: true }` deletes the whole namespace. */
+  deleteRange(range: Bounds | { all: true }): number {
+    const index = this.write(deleteRangeOp(range));
+    // The caller may reuse its buffers.
+    this.own.deleteRange('all' in range ? {} : structuredClone(toByteBounds(range)));
+    return index;
   }
 
   /** @internal */
-  end({ keepsWrites }: { keepsWrites: boolean }): void {
-    this.hasEnded = true;
-    if (!keepsWrites) this.writes.clear();
-  }
-
-  /** @internal */
-  hasWrites(): boolean {
-    return this.writes.size > 0;
-  }
-
-  /** @internal */
-  isUnused(): boolean {
-    return this.reads.size + this.ranges.length + this.writes.size === 0;
+  readCount(): number {
+    return this.reads.size + this.ranges.length;
   }
 
   /** @internal */
   ticket(): Ticket {
     const ranges = this.ranges.map((snapshot) => snapshot.options);
-    return new Ticket(this.path, new Set(this.reads.keys()), ranges, [...this.writes.keys()]);
+    return new Ticket(this.path, new Set(this.reads.keys()), ranges, [...this.own.changes.keys()]);
   }
 
-  /** @internal Throws `ConditionFailed` after a conflict. */
-  async commit(time: Backoff, headers: Record<string, string>): Promise<void> {
-    // One read comes from one snapshot.
-    if (!this.hasWrites() && (this.source.at || this.reads.size + this.ranges.length <= 1)) return;
-    for (;;) {
-      try {
-        const batch = this.batch();
-        const operation = { name: 'commit', session: this.transport.session, path: this.path, size: batch.ops.length };
-        await traced(operation, () => batch.send(this.transport, this.path, { isUrgent: true, headers }));
-        return;
-      } catch (error) {
-        if (!(error instanceof ConditionFailed && error.key && (await this.followRenewal(error.key)))) throw error;
-        if (time.timeLeftMs() === 0) this.locks.delete(toBinary(error.key));
-      }
-    }
-  }
-
-  /** Returns whether the conflict was only the renewal of a lock, and then expects its new version. */
-  private async followRenewal(key: KeyLike): Promise<boolean> {
-    const binary = toBinary(key);
-    if (!this.locks.has(binary)) return false;
-    const entry = await get(this.transport, this.path, key, { isUrgent: true });
-    if (!entry || entry.version === this.reads.get(binary)?.version) return false;
-    if (toBinary(entry.value) !== this.locks.get(binary)) return false;
-    this.reads.set(binary, entry);
-    return true;
-  }
-
-  private async read<T>(name: string, run: () => Promise<T>): Promise<T> {
-    try {
-      return await traced({ name, session: this.transport.session, path: this.path }, run);
-    } catch (error) {
-      if (this.source.at && hasCode(error, SNAPSHOT_LOST) && !this.hasEnded) this.voidedBy = error as FirnError;
-      throw error;
-    }
-  }
-
-  private write(key: KeyLike, put: Put | undefined): void {
-    this.requireRunning();
-    this.writes.set(toBinary(key), put);
-  }
-
-  private requireRunning(): void {
-    if (this.hasEnded) throw new TypeError('the transaction has ended: read and write before its function returns');
-  }
-
-  private batch(): Batch {
-    const batch = new Batch();
+  /** @internal */
+  addChecks(batch: Batch): void {
+    const start = batch.ops.length;
     for (const [key, entry] of this.reads) {
       batch.check(fromBinary(key), entry ? { ifVersion: entry.version } : { ifAbsent: true });
     }
     for (const snapshot of this.ranges) batch.checkRange(snapshot);
-    for (const [key, put] of this.writes) {
-      if (put) batch.put(fromBinary(key), put.value, { ttlMs: put.ttlMs });
-      else batch.delete(fromBinary(key));
-    }
-    return batch;
+    for (const op of batch.ops.slice(start)) op.ns = this.ns;
   }
-}
 
-function ownEntry(binaryKey: string, put: Put | undefined, { keysOnly }: RangeOptions = {}): Entry | undefined {
-  if (!put) return undefined;
-  const value = member('value', put.value);
-  return new Entry({ key_b64: btoa(binaryKey), ...(keysOnly ? { type: value.type } : value) });
+  private requireRunning(): void {
+    if (this.run.hasEnded) throw new TypeError('the transaction has ended: read and write before its function returns');
+  }
+
+  private async readKeys(
+    name: string,
+    keys: readonly KeyLike[],
+    read: (unread: KeyLike[]) => Promise<(Entry | undefined)[]>,
+  ): Promise<(Entry | undefined)[]> {
+    this.requireRunning();
+    const binaryKeys = keys.map(toBinary);
+    const changes = binaryKeys.map((key) => this.own.changeOf(key));
+    const unread = binaryKeys.filter((key, index) => !changes[index].op && !this.reads.has(key));
+    const entries = unread.length > 0 ? await this.read(name, () => read(unread.map(fromBinary))) : [];
+    // A concurrent read of a key may have finished first.
+    for (const [index, key] of unread.entries()) this.reads.getOrInsert(key, entries[index]);
+    return binaryKeys.map((key, index) => entryAfter(changes[index], key, this.reads.get(key)));
+  }
+
+  /** Reads so much of a range that `limit` entries are left after the transaction's own deletes. */
+  private async readStored(options: RangeOptions, own: OwnWrites): Promise<Map<string, Entry>> {
+    const wanted = options.limit ?? Infinity;
+    const reading = { ...this.source, snapshot: !this.source.at, fingerprints: true };
+    if (options.limit) options.limit += [...own.changes.values()].filter(({ op }) => op?.op === 'delete').length;
+    for (;;) {
+      const snapshot = await this.read('range', () => readRange(this.run.transport, this.path, options, reading));
+      this.ranges.push(snapshot);
+      const stored = new Map(snapshot.entries.map((entry) => [toBinary(entry.key), entry]));
+      const left = [...stored.keys()].filter((key) => own.changeOf(key).op?.op !== 'delete');
+      if (stored.size !== options.limit || left.length >= wanted) return stored;
+      options.limit *= 2;
+    }
+  }
+
+  /** @internal */
+  async read<T>(name: string, read: () => Promise<T>): Promise<T> {
+    this.requireRunning();
+    const { run } = this;
+    try {
+      return await traced({ name, session: run.transport.session, path: this.path }, read);
+    } catch (error) {
+      if (this.source.at && hasCode(error, ['snapshot_expired']) && !run.hasEnded) run.voidedBy = error as FirnError;
+      throw error;
+    }
+  }
+
+  private replace(binaryKey: string, op: Op): number {
+    this.requireRunning();
+    const { writes, replaceable } = this.run;
+    const index = replaceable.getOrInsert(`${this.path} ${binaryKey}`, writes.length);
+    op.ns = this.ns;
+    writes[index] = op;
+    this.own.changes.set(binaryKey, { op });
+    return index;
+  }
+
+  private write(op: Op): number {
+    this.requireRunning();
+    this.run.replaceable.clear();
+    op.ns = this.ns;
+    return this.run.writes.push(op) - 1;
+  }
 }

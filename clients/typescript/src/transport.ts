@@ -43,18 +43,9 @@ export class Transport {
     return this.call({ request: () => request, isUrgent: request.isUrgent, mostAttempts });
   }
 
-  /** Sends a request so that it is applied at most once. It never goes without the caller's own key. */
-  write<T>(request: Request, ownKey?: string): Promise<T> {
-    return this.call({ request: () => request, isUrgent: request.isUrgent, isWrite: true, ownKey });
-  }
-
-  /** Makes one short attempt of a request. */
-  attemptOnce(request: Request): Promise<unknown> {
-    return this.call({ request: () => request, isUrgent: request.isUrgent, mostAttempts: 1, isHint: true });
-  }
-
-  /** Like `attemptOnce`, for a request that may fail. It can clean up after a cancelled call. */
+  /** Makes one short attempt of a request that may fail. It can clean up after a cancelled call. */
   async hint(request: Request): Promise<void> {
-    await this.withSignal(undefined).attemptOnce(request).catch(() => undefined);
+    const work = { request: () => request, isUrgent: request.isUrgent, mostAttempts: 1, isHint: true };
+    await this.withSignal(undefined).call(work).catch(() => undefined);
   }
 }

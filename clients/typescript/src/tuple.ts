@@ -82,6 +82,14 @@ export function pack(tuple: Tuple): Uint8Array {
   return Uint8Array.from(writer.bytes);
 }
 
+/** A prefix whose last element is only the start of a string or of bytes: `['Al']` then selects `['Alice']`. */
+export function packPartial(tuple: Tuple): Uint8Array {
+  const key = pack(tuple);
+  const last = tuple.at(-1);
+  if (typeof last === 'string' || last instanceof Uint8Array) return key.slice(0, -1);
+  throw new TypeError('the last element of a partial tuple must be a string or a Uint8Array');
+}
+
 /** The tuple of a key. An integer is a number if that is exact, and otherwise a bigint. */
 export function unpack(key: Uint8Array): TupleElement[] {
   if (!(key instanceof Uint8Array)) throw new TypeError('unpack takes a Uint8Array');

@@ -7,7 +7,7 @@
 import { type Bounds, contains } from './bounds.js';
 import { Backoff, Notifier } from './time.js';
 
-/** What a run has read and written in the namespace `path`. The next run probably does the same. */
+/** What a run has read and written in its client's namespace, `path`. The next run probably does the same. */
 export class Ticket {
   number = Infinity;
   readonly left = new Notifier();
@@ -52,11 +52,7 @@ export class Turns {
 
   join(ticket: Ticket): void {
     ticket.number = this.count++;
-    for (const name of ticket.groups()) {
-      const group = this.groups.get(name) ?? [];
-      group.push(ticket);
-      this.groups.set(name, group);
-    }
+    for (const name of ticket.groups()) this.groups.getOrInsert(name, []).push(ticket);
   }
 
   async wait(ticket: Ticket, timeoutMs: number, signal?: AbortSignal): Promise<void> {

@@ -12,7 +12,7 @@ const LONGEST_SHORT_BASE64 = 84;
 const LONGEST_SHORT_TEXT = 64;
 const LAST_ASCII = 0x7f;
 const PRINTABLE_ASCII = /^[ -~]*$/;
-const INTEGER = /^-?\d+$/;
+export const INTEGER = /^-?\d+$/;
 
 /** A value that is stored as a JSON document. A `bigint` in it becomes an integer. */
 export class Json {
@@ -116,16 +116,11 @@ export function keyBytes(key: KeyLike): Uint8Array {
   throw new TypeError(`a key is a string, a Uint8Array or an array, not ${kindOf(key)}: ${advice}`);
 }
 
-/** Returns the value, if it is one. */
-export function checkValue(value: Value): Value {
-  if (typeof value === 'string' || value instanceof Uint8Array || value instanceof Json) return value;
-  throw new TypeError(`a value is a string, a Uint8Array or Json, not ${kindOf(value)}: ${adviceForValue(value)}`);
-}
-
 export function valueBytes(value: Value): Uint8Array {
-  checkValue(value);
   if (value instanceof Uint8Array) return value;
-  return encodeText(value instanceof Json ? value.text : value);
+  if (value instanceof Json) return encodeText(value.text);
+  if (typeof value === 'string') return encodeText(value);
+  throw new TypeError(`a value is a string, a Uint8Array or Json, not ${kindOf(value)}: ${adviceForValue(value)}`);
 }
 
 function adviceForValue(value: unknown): string {

@@ -5,7 +5,6 @@ import { type Bounds, filterOf } from './bounds.js';
 import { Deadline } from './deadline.js';
 import { errorOf, FirnError, type Problem } from './errors.js';
 import { type Exchange, fixedTimer } from './exchange.js';
-import { hasQueueKey } from './lock-queue.js';
 import { Attempt, Retries } from './retry.js';
 import { sleep } from './time.js';
 import type { Transport } from './transport.js';
@@ -57,7 +56,7 @@ export class WatchEvent extends Entry {
 }
 
 export function eventOf(line: Line): WatchEvent | undefined {
-  if (!line.op || !OPS.includes(line.op) || hasQueueKey(line)) return undefined;
+  if (!line.op || !OPS.includes(line.op)) return undefined;
   return new WatchEvent(line.op, line);
 }
 

@@ -7,7 +7,7 @@ import { beforeEach, test } from 'node:test';
 
 // The package is installed in the working directory, not beside this file.
 const installed = createRequire(`${process.cwd()}/`).resolve('firn-client');
-const { Batch, Client, Json, OutcomeUnknown } = await import(installed);
+const { Batch, Client, ConditionFailed, Json, OutcomeUnknown } = await import(installed);
 const { SERVER, PROXY, DEAD, SECURE, PASSWORD, READER_TOKEN } = process.env;
 const db = new Client(SERVER);
 
@@ -180,6 +180,148 @@ test('contradicting reads give no result and no error', async () => {
   assert.equal(await db.get('c'), undefined);
 });
 
+test('an append returns its key', async () => {
+  const batch = new Batch().append('n', 'log/', 'a').append('n', ['log'], new Json(1), { ttlMs: 600_000 });
+  const [text, tuple] = (await db.batch(batch)).results;
+  assert.deepEqual([text.keyText(), text.text()], ['log/00000000000000000001', '1']);
+  assert.deepEqual([tuple.keyTuple(), tuple.text()], [['log', 2], '2']);
+  const stored = await db.get(['log', 2]);
+  assert.deepEqual([stored.type, stored.expiresAtMs > 0], ['json', true]);
+});
+
+test('each write of a transaction has a result at its index', async () => {
+  await db.put('old', '1', { ttlMs: 600_000 });
+  const { value, versions, results } = await db.transactResults(async (tx) => {
+    await tx.multiGet(['old', 'missing']);
+    const puts = [tx.put('a', '1'), tx.put('a', '2')];
+    const others = [tx.increment('a', 5), tx.put('a', '3'), tx.append('n', ['log'], '')];
+    return [...puts, ...others, tx.expire('a', 600_000), tx.persist('old')];
+  });
+  assert.deepEqual([value, versions.length], [[0, 0, 1, 2, 3, 4, 5], 6]);
+  assert.deepEqual([results[1].json(), results[3].keyTuple()], [7, ['log', 1]]);
+  const [a, old] = await db.multiGet(['a', 'old']);
+  assert.deepEqual([a.text(), a.version, a.expiresAtMs > 0, old.expiresAtMs], ['3', versions[4], true, undefined]);
+  assert.deepEqual(await db.transactResults(() => 1), { value: 1, versions: [], results: [] });
+});
+
+test('reads see increments and deleted ranges, as the commit leaves them', async () => {
+  await fill('abcdefgh');
+  const show = (entries) => entries.map((entry) => entry && entry.keyText() + entry.text());
+  const expected = ['b5', 'c2', 'f3', 'g1'];
+  await db.transact(async (tx) => {
+    const earlier = tx.get('a');
+    tx.put('d', '9');
+    tx.deleteRange({ end: 'f' });
+    tx.put('b', '5');
+    tx.increment('c', 2);
+    tx.increment('f');
+    tx.append('f', 'log/', '');
+    assert.deepEqual(show(await tx.range({ limit: 4 })), expected);
+    assert.deepEqual(show(await tx.range({ start: 'd', limit: 1, keysOnly: true })), ['f']);
+    assert.deepEqual(show(await tx.multiGet(['d', 'c', 'f', 'h'])), [undefined, 'c2', 'f3', 'h1']);
+    assert.deepEqual([(await earlier).text(), await tx.range({ prefix: 'log/' })], ['1', []]);
+  });
+  assert.deepEqual(show((await db.readRange({ limit: 4 })).entries), expected);
+});
+
+test('a counter causes no conflict', async () => {
+  const callers = 32;
+  let runs = 0;
+  async function order(tx, key) {
+    runs++;
+    await tx.get(key);
+    tx.put(key, '');
+    tx.increment('orders');
+    tx.append('last', ['outbox'], key);
+  }
+  await Promise.all(Array.from({ length: callers }, (_, index) => db.transact((tx) => order(tx, `order/${index}`))));
+  const counts = [runs, (await db.get('orders')).json(), await db.count({ prefix: ['outbox'] })];
+  assert.deepEqual(counts, [callers, callers, callers]);
+});
+
+test('a write that cannot succeed is an error, and no conflict', async () => {
+  await db.put('text', 'x');
+  let runs = 0;
+  async function expire(tx) {
+    runs++;
+    await tx.get('text');
+    tx.expire('missing', 1000);
+  }
+  await assert.rejects(db.transact(expire), ConditionFailed);
+  assert.equal(runs, 1);
+  function readSum(tx) {
+    tx.increment('text');
+    return tx.get('text');
+  }
+  await assert.rejects(db.transact(readSum), { code: 'invalid_argument' });
+  await assert.rejects(db.transact((tx) => tx.deleteRange({ prefix: '' })), TypeError);
+});
+
+for (const [name, read] of Object.entries({ key: (tx) => tx.get('b'), range: (tx) => tx.range({ prefix: 'b' }) })) {
+  for (const writes of [true, false]) {
+    test(`a ${name} in another namespace conflicts ${writes ? 'with' : 'without'} writes`, async () => {
+      await db.createNamespace('second');
+      const second = db.namespace('second');
+      await second.deleteRange({ all: true });
+      let runs = 0;
+      await second.transact(async (tx) => {
+        runs++;
+        const other = tx.namespace('default');
+        await tx.get('a');
+        await read(other);
+        if (runs < 3) await db.increment('b');
+        if (!writes) return;
+        other.put('a', 'default');
+        other.namespace('second').put('a', 'second');
+        assert.equal((await tx.get('a')).text(), 'second');
+      });
+      const texts = [(await db.get('a'))?.text(), (await second.get('a'))?.text()];
+      assert.deepEqual([runs, texts], [3, writes ? ['default', 'second'] : [undefined, undefined]]);
+    });
+  }
+}
+
+test('pages lead forwards and backwards, in any client', async () => {
+  await fill('abcde');
+  for (const [reverse, expected] of [[false, 'ab cd e cd ab'], [true, 'ed cb a cb ed']]) {
+    const read = (cursor) => new Client(SERVER).page({ cursor, limit: 2, reverse });
+    const pages = [await read(null)];
+    while (pages.at(-1).nextCursor) pages.push(await read(pages.at(-1).nextCursor));
+    while (pages.at(-1).previousCursor) pages.push(await read(pages.at(-1).previousCursor));
+    assert.equal((await Promise.all(pages.map(({ entries }) => keys(entries)))).join(' '), expected);
+  }
+  const { nextCursor } = await db.page({ limit: 1 });
+  for (const cursor of [nextCursor, 'two\nlines \u{1f600}']) {
+    await assert.rejects(db.page({ cursor, start: 'c' }), { code: 'invalid_cursor' });
+  }
+});
+
+test('a watch continues a streamed range, even an empty one', async () => {
+  await fill('abc');
+  for (const options of [{ page: 1 }, { limit: 3 }, { prefix: 'z' }]) {
+    const tokens = [];
+    for await (const entry of db.range({ ...options, onWatchToken: (token) => tokens.push(token) })) {
+      assert.equal(tokens.length, 1, entry.keyText());
+    }
+    const version = await db.put('z', '');
+    await db.delete('z');
+    using watch = await db.watch({ prefix: options.prefix ?? '', token: tokens[0] });
+    assert.deepEqual([tokens.length, (await watch.next()).value.version], [1, version]);
+  }
+  await assert.rejects(db.range({ snapshot: false, onWatchToken: assert.fail }).next(), TypeError);
+});
+
+test('a call that an old server does not know names the release that it needs', async () => {
+  const messageOf = (code, detail) => {
+    const send = async () => Response.json({ code, detail }, { status: 400 });
+    return new Client(DEAD, { fetch: send }).page().catch(({ message }) => message);
+  };
+  const unknownField = (name) => `the body is not valid for this route: unknown field \`${name}\`, expected one of`;
+  assert.match(await messageOf('unknown_parameter', '"wait" is not a parameter of this route'), /0\.1\.6/);
+  assert.match(await messageOf('invalid_json', unknownField('encoding')), /0\.1\.6/);
+  assert.doesNotMatch(await messageOf('invalid_json', unknownField('colour')), /0\.1\.6/);
+});
+
 test('a watch resumes', async () => {
   const client = new Client([PROXY, PROXY]);
   await fill('a');
@@ -217,7 +359,7 @@ test('a lock excludes and fences', async () => {
 });
 
 test('a lock that expires during retries is not returned', async () => {
-  await script('pass,lose,lose');
+  await script('lose,lose');
   await assert.rejects(new Client(PROXY).lock('lock', { ttlMs: 1 }), { code: 'lock_lost' });
 });
 

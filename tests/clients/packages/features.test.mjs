@@ -449,6 +449,23 @@ test('a renewal is no conflict, but a new holder is', async () => {
   assert.equal(await keys(db.range({ end: 'd' })), 'bc');
 });
 
+test('a lock guards a transaction in another namespace', async () => {
+  await db.createNamespace('guarded');
+  const guarded = db.namespace('guarded');
+  const lock = await db.lock('lock', { ttlMs });
+  let runs = 0;
+  async function add(tx, meanwhile) {
+    runs++;
+    await lock.check(tx);
+    await meanwhile();
+    tx.increment('n');
+  }
+  await guarded.transact((tx) => add(tx, () => lock.extend(ttlMs)));
+  assert.equal(runs, 1);
+  await assert.rejects(guarded.transact((tx) => add(tx, () => db.delete('lock'))), { code: 'lock_lost' });
+  assert.deepEqual([(await guarded.get('n')).json(), lock.isHeld], [1, false]);
+});
+
 test('a mirror follows changes and expiry', async (context) => {
   const mirror = await db.mirror({ end: 'y' });
   context.after(() => mirror.close());

@@ -73,6 +73,7 @@ test('each call has one span, without its key or its value', async () => {
   (await db.watch(bounds)).close();
   (await db.mirror(bounds)).close();
   await db.count(bounds);
+  await db.page(bounds);
   await db.delete(SECRET);
   const lock = await db.lock(SECRET, { ttlMs, waitMs: ttlMs });
   await lock.extend(ttlMs);
@@ -81,7 +82,7 @@ test('each call has one span, without its key or its value', async () => {
   await writer.put(SECRET, SECRET);
   await writer.close();
   await db.deleteRange(bounds);
-  const expected = `put get multi_get increment range read_range watch watch mirror count delete
+  const expected = `put get multi_get increment range read_range watch watch mirror count page delete
     lock extend_lock release_lock batch delete_range`;
   assert.deepEqual(ownSpans().map(operationOf), expected.split(/\s+/));
   for (const { name, attributes, events, status } of ownSpans()) {
@@ -138,10 +139,10 @@ test('waiting for a lock and renewing it add no spans, also of HTTP', async (con
   const held = await db.lock('lock', { ttlMs });
   await scriptProxy();
   const waiting = new Client(PROXY).lock('lock', { ttlMs, waitMs: ttlMs, renew: true });
-  let looks = 0;
-  await until('polls', async () => {
-    looks += (await scriptProxy()).filter((request) => request.includes('/mget')).length;
-    return looks > 3;
+  let requests = 0;
+  await until('a request that waits', async () => {
+    requests += (await scriptProxy()).length;
+    return requests > 1;
   });
   await held.release();
   const lock = await waiting;

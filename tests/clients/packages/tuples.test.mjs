@@ -5,7 +5,7 @@ import { readFileSync } from 'node:fs';
 import { beforeEach, test } from 'node:test';
 import { importInstalled, times, until } from './support.mjs';
 
-const { Batch, Client, Float, pack, unpack, Uuid } = await importInstalled();
+const { Batch, Client, Float, pack, packPartial, unpack, Uuid } = await importInstalled();
 const db = new Client(process.env.SERVER);
 const vectors = JSON.parse(readFileSync(new URL('tuples.json', import.meta.url)));
 const SEED = 20_270_104;
@@ -204,6 +204,14 @@ for (const [bounds, expected] of [
     assert.equal(await db.count(), INSIDE.length + OUTSIDE.length - expected.length);
   });
 }
+
+test('a partial tuple selects the texts that begin with its last element', async () => {
+  for (const name of ['Ada', 'Al', 'Alice', 'Bob']) await db.put(['users', name], '');
+  const { entries } = await db.readRange({ prefix: packPartial(['users', 'Al']) });
+  assert.deepEqual(tuplesOf(entries), [['users', 'Al'], ['users', 'Alice']]);
+  assert.equal(hexOf(packPartial([Uint8Array.of(0)])), '0100ff');
+  for (const tuple of [[], ['users', 1], [['nested']]]) assert.throws(() => packPartial(tuple), TypeError);
+});
 
 test('the empty tuple is an empty prefix', async () => {
   await fill([['a'], Uint8Array.of(255, 1)]);
