@@ -443,7 +443,7 @@ await run(async () => {
   await step(page, 'a user with prefixes', async () => {
     await signIn('help', '#/data');
     await eventually(names, ['files/', 'user:']);
-    assert.deepEqual(await page.locator('nav a:visible').allTextContents(), ['Data', 'Range', 'Indexes']);
+    assert.deepEqual(await page.locator('nav a:visible').allTextContents(), ['Data', 'Range', 'Indexes', 'Health']);
     await find('*[a1]');
     await eventually(names, ['files/a/1']);
     await find('*:*a??');

@@ -28,7 +28,8 @@ const FILES: &[(&str, &str)] = embed! {
     "api.js" "app.js" "browse.js" "bytes.js" "cluster.js" "create.js" "data.js" "drafts.js" "elements.js"
     "expiry.js" "forms.js" "glob.js" "grants.js" "groups.js" "health.js" "indexes.js" "inputs.js" "keyinput.js"
     "keylist.js" "keytext.js" "link.js" "live.js" "page.js" "pager.js" "permissions.js" "ranges.js" "redraw.js"
-    "retry.js" "scan.js" "shards.js" "tuplecodes.js" "tuples.js" "types.js" "users.js" "viewer.js" "views.js"
+    "retry.js" "scan.js" "shards.js" "top.js" "tuplecodes.js" "tuples.js" "types.js" "users.js" "viewer.js"
+    "views.js"
 };
 
 /// `GET /ui` and below.

@@ -2,12 +2,16 @@
 
 import { ask, json, loadStatus, prose } from './api.js';
 import { LivePage } from './live.js';
-import { count, duration, make, problemsOf, restorePoint, size, span, STATE_CLASSES, table, time } from './page.js';
+import {
+  count, duration, make, note, problemsOf, restorePoint, size, span, STATE_CLASSES, table, time,
+} from './page.js';
 import { redraw } from './redraw.js';
+import { loadTop, topTables } from './top.js';
 
 const NS = 'http://www.w3.org/2000/svg';
 const REFRESH_MS = 5000;
 const [WIDTH, HEIGHT] = [600, 100];
+const SLOW_HEADS = ['Time', '#Duration', 'User', 'Address', 'Request', 'Status'];
 
 // The time of the sample that is selected in each chart, so that it survives a redraw.
 const selections = new Map();
@@ -129,7 +133,12 @@ function verdict(history, status, wrong) {
   return make('p', { class: 'good' }, `● All checks pass. ${status.cluster?.summary ?? ''}`);
 }
 
-function page(history, stats, status, wrong) {
+function slowRow({ at_ms: at, took_ms: took, user, address, proto, request, code }) {
+  const requestCell = make('span', { class: 'key' }, make('span', { class: 'faint' }, `${proto} `), request);
+  return [time(at), `${count(took)} ms`, user || '–', address || '–', requestCell, code];
+}
+
+function page(history, stats, status, wrong, top) {
   const { every_ms } = history;
   const samples = history.samples.map((sample, at) => ({ ...sample, ...history.resources[at], ...history.cache[at] }));
   const { resident_bytes: resident, disk_free_bytes: free, index_and_filter_bytes: whole } = samples.at(-1) ?? {};
@@ -161,7 +170,8 @@ function page(history, stats, status, wrong) {
     make('h2', {}, 'Events'),
     table(['Time', 'Event'], history.events.slice(0, 30).map((event) => [time(event.at_ms), make('span', { class: { error: 'bad', warning: 'warn' }[event.severity] }, event.text)]), 'No events.'),
     make('h2', {}, 'Slow requests'),
-    table(['Time', '#Duration', 'Request', 'Status'], history.slow.slice(0, 30).map((slow) => [time(slow.at_ms), `${count(slow.took_ms)} ms`, `${slow.proto} ${slow.op} ${slow.path}`, slow.code])),
+    table(SLOW_HEADS, history.slow.slice(0, 30).map(slowRow), 'None.', true),
+    topTables(top),
     make('h2', {}, 'LSM levels: size (files)'),
     treesOf(history),
     make('h2', {}, 'Memory and disk usage'),
@@ -169,25 +179,36 @@ function page(history, stats, status, wrong) {
   ];
 }
 
-async function explain(error) {
-  if (error.status !== 403) return null;
-  return [...await troubles(), 'Metrics and events require the admin permission.'];
+async function loadAdminPage(signal) {
+  const replies = await Promise.all([
+    json('/v1/admin/history', { signal }),
+    json('/v1/admin/stats', { signal }),
+    loadStatus({ signal }),
+    troubles(signal),
+    loadTop(signal),
+  ]);
+  return () => page(...replies);
+}
+
+async function loadUserPage(signal) {
+  const [wrong, top] = await Promise.all([troubles(signal), loadTop(signal)]);
+  const notes = [...wrong, 'Metrics and events require the admin permission.'];
+  return () => [make('h1', {}, 'Health'), ...notes.map((text) => note(text)), topTables(top)];
 }
 
 export function show(main) {
   const load = async (signal) => {
-    const [history, stats, status, wrong] = await Promise.all([
-      json('/v1/admin/history', { signal }),
-      json('/v1/admin/stats', { signal }),
-      loadStatus({ signal }),
-      troubles(signal),
-    ]);
+    const content = await loadAdminPage(signal).catch((error) => {
+      if (error.status !== 403) throw error;
+      return loadUserPage(signal);
+    });
     return () => {
       isRedrawing = true;
-      redraw(live.content, page(history, stats, status, wrong));
+      redraw(live.content, content());
       isRedrawing = false;
     };
   };
+  const explain = (error) => (error.status === 403 ? [error.message] : null);
   const live = new LivePage(main, { title: 'Health', intervalMs: REFRESH_MS, load, explain });
   selections.clear();
   return live.start();
