@@ -221,7 +221,7 @@ class Blocking(unittest.TestCase):
         self.assertEqual((len(tokens), tokens), (5, sorted(set(tokens))))
 
     def test_a_lock_that_expires_during_retries_is_not_returned(self):
-        script("pass,lose,lose")
+        script("lose,lose")
         with self.fails("lock_lost"):
             self.connect(PROXY).lock("lock", ttl=0.001)
 

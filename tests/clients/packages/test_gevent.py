@@ -145,13 +145,13 @@ class Plain(unittest.TestCase):
             until(lambda: not mirror.is_current)
             self.assertRaisesRegex(FirnError, "client_closed", mirror.changed)
 
-    def test_the_waiter_for_a_lock_ends_its_watch(self):
+    def test_a_waiter_for_a_lock_lets_other_greenlets_run(self):
         held = self.db.lock("lock", ttl=TTL_SECONDS)
         waiter = gevent.spawn(self.db.lock, "lock", ttl=TTL_SECONDS, wait=WAIT_SECONDS, renew=True)
-        lines = self.db._inner._transport.sessions.current().lock_lines
-        until(lambda: any(line.wakeups for line in lines._watched))
+        until(lambda: self.db._inner._transport.sessions.current().lock_turns._groups)
         held.release()
         in_thread(waiter.get().release)
+        self.assertIsNone(self.db.get("lock"))
 
     def test_a_watch_goes_on_in_another_thread(self):
         with self.db.watch() as watch:

@@ -684,7 +684,7 @@ class RealStore(ForkCase):
                     self.in_child(partial(db.put, "a", value))
                 self.assertEqual(self.proxied.get("a").text(), value)
 
-    def test_renewals_pass_a_burst_and_share_no_group_with_it(self):
+    def test_renewals_pass_a_burst(self):
         store = self.enterContext(MockStore())
 
         async def run():
@@ -694,8 +694,9 @@ class RealStore(ForkCase):
                 await store.next()
                 renewing = db.namespace("default")
                 renewing._transport = db._transport.for_renewal(ttl=10, timeout=WAIT_SECONDS)
-                burst += [asyncio.create_task(client.get("lock")) for client in [db, renewing, renewing]]
-                self.assertEqual(len((await store.next()).ops), 2)
+                burst.append(asyncio.create_task(db.batch(Batch().delete("other"))))
+                burst.append(asyncio.create_task(renewing.batch(Batch().delete("lock"))))
+                self.assertEqual((await store.next()).keys, ["lock"])
                 for call in burst:
                     call.cancel()
 

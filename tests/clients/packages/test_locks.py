@@ -1,10 +1,11 @@
-"""Tests of the order in which waiters get a lock. The setup is that of test_client.py."""
+"""Tests of the wait for a lock. The setup is that of test_client.py."""
 
 import asyncio
 import collections
 import json
 import math
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -13,40 +14,39 @@ import unittest
 import uuid
 from concurrent import futures
 from contextlib import suppress
-from unittest.mock import Mock, patch
+from http import HTTPStatus
+from unittest.mock import patch
+from urllib.parse import parse_qsl, urlsplit
 
 from firn_client import AsyncClient, Batch, Client, ConditionFailed, FirnError
-from firn_client._http import Connection
-from firn_client._lock_queue import Ticket
-from firn_client._lock_wait import Contender
-from firn_client._lock_watch import _follow
+from mock_store import WAIT_SECONDS, MockStore, problem
 from test_client import PROXY, SERVER, control, script
 from test_features import until
 
-QUEUE = b"lock\0\2firn-waiters\0"
 LONG = 600
 WORKERS = 20
 TURNS = 10 * WORKERS
-MOST_WATCHES = 4
-MOST_AHEAD = 32
 
 
-def constant(name, value):
-    return patch(f"firn_client._lock_wait.{name}", value)
+def wait_for_waiters(count):
+    def waiters():
+        return float(re.search(r"(?m)^firn_waiting_puts (\S+)", control.get(f"http://{SERVER}/metrics").text)[1])
+
+    until(lambda: waiters() == count)
 
 
-def early_tickets(count):
-    return [[0, number, "other"] for number in range(count)]
+def wait_for_line(db, count):
+    """Waits until so many callers of a blocking client stand in its own line."""
+    turns = db._inner._transport.sessions.current().lock_turns
+    until(lambda: len(turns._groups.get(("all", b""), ())) == count)
 
 
-def watch_threads():
-    frames = sys._current_frames().values()
-    return [frame for frame in frames if is_in_watch(frame)]
+def query_of(request):
+    return dict(parse_qsl(urlsplit(request.path).query))
 
 
-def is_in_watch(frame):
-    """The waiter that starts a watch is in the same file for a moment, so this goes by the function."""
-    return frame is not None and (frame.f_code is _follow.__code__ or is_in_watch(frame.f_back))
+def milliseconds(text):
+    return int(text.removesuffix("ms"))
 
 
 class Case(unittest.TestCase):
@@ -58,50 +58,54 @@ class Case(unittest.TestCase):
         self.db.delete_range(all=True)
         self.threads = futures.ThreadPoolExecutor(2 * WORKERS)
         self.addCleanup(self.threads.shutdown, wait=False)
-        # A busy machine must not decide a test.
-        self.enterContext(constant("_WITHDRAWAL_SECONDS", LONG))
-        self.enterContext(constant("_DEAD_AFTER_SECONDS", LONG))
-        self.enterContext(constant("_CROWDED_AFTER_SECONDS", LONG))
         script()
 
     def wait_for_background(self):
-        """The next test would count the looks, requests and threads of a waiter that is left over."""
-        self.assertFalse(futures.wait(self.waiters, 60).not_done)
-        until(lambda: not watch_threads())
+        """The next test would count a waiter that is left over."""
+        self.assertFalse(futures.wait(self.waiters, WAIT_SECONDS).not_done)
+        wait_for_waiters(0)
 
-    def connect(self, address=SERVER):
-        return self.enterContext(Client(address))
-
-    def queue(self):
-        entry = self.db.get(QUEUE)
-        return entry.json() if entry else []
-
-    def wait_for_queue(self, length):
-        until(lambda: len(self.queue()) == length)
+    def connect(self, address=SERVER, **settings):
+        return self.enterContext(Client(address, **settings))
 
     def start_waiter(self, db=None, key="lock"):
         waiter = self.threads.submit((db or self.connect()).lock, key, ttl=LONG, wait=LONG)
         self.waiters.append(waiter)
         return waiter
 
-    def record_requests(self):
-        """Returns a function that lists the targets of the requests from now on."""
-        request = self.enterContext(patch.object(Connection, "request", autospec=True, side_effect=Connection.request))
-        return lambda part: [call.args[1].target for call in request.call_args_list if part in call.args[1].target]
+
+class WithOneRequest(Case):
+    """Between two requests, a waiter is not in the server's queue. So here it makes only one."""
+
+    def setUp(self):
+        super().setUp()
+        self.enterContext(patch("firn_client._lock_wait._LONGEST_REQUEST", LONG))
 
 
-class Order(Case):
-    def record_tickets(self):
-        """Returns a list that gets an item for each ticket that is drawn from now on."""
-        return self.enterContext(constant("Ticket", Mock(wraps=Ticket))).call_args_list
+class Order(WithOneRequest):
+    def test_waiters_get_the_lock_in_the_order_of_arrival(self):
+        lock = self.db.lock("lock", ttl=LONG)
+        waiters = []
+        for _ in range(5):
+            waiters.append(self.start_waiter())
+            wait_for_waiters(len(waiters))
+        while waiters:
+            self.assertFalse(any(waiter.done() for waiter in waiters))
+            lock.release()
+            lock = waiters.pop(0).result(WAIT_SECONDS)
 
-    def wait_for_others(self, worker, clients, turns, tickets):
-        """Lets a holder wait until all others are in line. A worker that is stalled outside it is owed no turn."""
-        if len(turns) < TURNS:
-            until(lambda: len(tickets) == len(turns) + WORKERS - 1)
-            self.wait_for_queue(len({db for other, db in enumerate(clients) if other != worker}))
+    def test_threads_get_equal_shares(self):
+        def work(worker):
+            db = self.connect()
+            while len(turns) < TURNS:
+                with db.lock("lock", ttl=LONG, wait=math.inf) as lock:
+                    turns.append((worker, lock.token))
+                    # A worker that is stalled outside the queue is owed no turn.
+                    if len(turns) < TURNS:
+                        wait_for_waiters(WORKERS - 1)
 
-    def assert_fair(self, turns):
+        turns = []
+        list(self.threads.map(work, range(WORKERS)))
         shares = collections.Counter(worker for worker, _ in turns)
         tokens = [token for _, token in turns]
         self.assertEqual(len(shares), WORKERS)
@@ -109,283 +113,100 @@ class Order(Case):
         self.assertEqual(tokens, sorted(set(tokens)))
         self.assertEqual(self.db.count(), 0)
 
-    def test_threads_get_equal_shares(self):
-        def work(worker, db):
-            while len(turns) < TURNS:
-                with db.lock("lock", ttl=LONG, wait=LONG) as lock:
-                    turns.append((worker, lock.token))
-                    self.wait_for_others(worker, clients, turns, tickets)
-
-        shared = self.connect()
-        layouts = {
-            "a client each": [self.connect() for _ in range(WORKERS)],
-            "one client": [shared] * WORKERS,
-            "most share a client": [shared] * (WORKERS - 4) + [self.connect() for _ in range(4)],
-        }
-        for name, clients in layouts.items():
-            with self.subTest(name):
-                turns = []
-                tickets = self.record_tickets()
-                list(self.threads.map(work, range(WORKERS), clients))
-                self.assert_fair(turns)
-
-    def test_tasks_get_equal_shares(self):
-        async def work(worker, db):
-            while len(turns) < TURNS:
-                async with await db.lock("lock", ttl=LONG, wait=math.inf) as lock:
-                    turns.append((worker, lock.token))
-                    await asyncio.to_thread(self.wait_for_others, worker, clients, turns, tickets)
-
-        async def run():
-            await asyncio.gather(*map(work, range(WORKERS), clients))
-
-        clients = [AsyncClient(SERVER) for _ in range(4)] * (WORKERS // 4)
-        turns = []
-        tickets = self.record_tickets()
-        asyncio.run(run())
-        self.assert_fair(turns)
-
-    def test_waiters_are_woken_in_the_order_of_arrival_without_polling(self):
-        self.enterContext(constant("_POLL_SECONDS", LONG))
-        lock = self.db.lock("lock", ttl=LONG)
-        waiters = []
-        for _ in range(5):
-            waiters.append(self.start_waiter())
-            self.wait_for_queue(len(waiters))
-        while waiters:
-            self.assertFalse(any(waiter.done() for waiter in waiters))
-            lock.release()
-            lock = waiters.pop(0).result(60)
-        until(lambda: not watch_threads())
-
-    def test_an_expiry_is_noticed(self):
-        self.db.lock("lock", ttl=LONG)
-        waiter = self.start_waiter()
-        self.wait_for_queue(1)
-        self.db.batch(Batch().expire("lock", 0.05))
-        self.assertTrue(waiter.result(60).is_held)
-
-    def test_ranges_and_watches_leave_the_queue_out(self):
-        keys = [b"a", b"lock", b"z\xff", b"z\xff\xff"]
-        for key in (b"a", b"z\xff", b"z\xff" + QUEUE.removeprefix(b"lock"), b"z\xff\xff"):
-            self.db.put(key, "")
-        held = self.db.lock("lock", ttl=LONG)
-        with self.db.watch() as watch:
-            waiter = self.start_waiter()
-            self.wait_for_queue(1)
-            for limit in range(1, 6):
-                for options in ({"limit": limit}, {"limit": limit, "page": 1}, {"limit": limit, "page": 2}):
-                    self.assertEqual([entry.key for entry in self.db.range(**options)], keys[:limit])
-                    self.assertEqual([entry.key for entry in self.db.read_range(**options).entries], keys[:limit])
-            held.release()
-            token = waiter.result(60).token
-            release, take = next(watch), next(watch)
-        self.assertEqual((release.op, release.key), ("delete", b"lock"))
-        self.assertEqual((take.key, take.version, take.more), (b"lock", token, False))
-
-    def test_the_queue_has_the_format_of_all_clients(self):
-        held = self.db.lock(("lock", 1), ttl=LONG)
-        waiter = self.start_waiter(key=("lock", 1))
-        until(lambda: self.db.count() == 2)
-        entry = self.db.get(("lock", 1, None, "firn-waiters"))
-        held.release()
-        waiter.result(60)
-        [[version, arrival_ms, holder]] = entry.json()
-        self.assertEqual((version, holder), (held.token, self.db.get(("lock", 1)).text()))
-        self.assertAlmostEqual(arrival_ms / 1000, time.time(), delta=LONG)
-        self.assertIsNotNone(entry.expires_at_ms)
-        self.assertEqual(self.db.count(), 1)
-
-    def test_a_waiter_that_was_removed_returns_with_its_ticket(self):
-        self.db.lock("lock", ttl=LONG)
-        self.start_waiter()
-        self.wait_for_queue(1)
-        before = self.queue()
-        self.db.delete(QUEUE)
-        until(lambda: self.queue() == before)
-
-
-class Costs(Case):
-    def test_a_free_lock_takes_two_requests(self):
-        proxied = self.connect(PROXY)
-        for wait in [0, LONG]:
-            lock = proxied.lock("lock", ttl=LONG, wait=wait)
-            self.assertEqual(len(script()), 2)
-            lock.release()
-            self.assertEqual(len(script()), 2)
-
-    def test_a_call_that_does_not_wait_ignores_the_queue(self):
-        version = self.db.put(QUEUE, '[[1,1,"first"]]')
-        self.db.lock("lock", ttl=LONG)
-        self.assertRaisesRegex(FirnError, "lock_busy", self.db.lock, "lock", ttl=LONG)
-        self.assertEqual(self.db.get(QUEUE).version, version)
-
-    def test_many_tasks_of_a_client_have_one_ticket_and_one_watch(self):
+    def test_the_tasks_of_a_client_share_one_waiter_and_keep_their_order(self):
         async def take(db, number):
             async with await db.lock("lock", ttl=LONG, wait=LONG):
                 order.append(number)
 
         async def run():
-            async with AsyncClient(SERVER) as db:
+            async with AsyncClient(PROXY) as db:
                 tasks = [asyncio.create_task(take(db, number)) for number in range(50)]
-                await asyncio.to_thread(until, lambda: requests("/watch") and len(requests("/mget")) > 50)
-                self.assertEqual(len(self.queue()), 1)
+                await asyncio.to_thread(wait_for_waiters, 1)
+                self.assertEqual(len(script()), 2)
                 held.release()
                 await asyncio.gather(*tasks)
 
         order = []
         held = self.db.lock("lock", ttl=LONG)
-        requests = self.record_requests()
         asyncio.run(run())
-        self.assertEqual((order, len(requests("/watch"))), (list(range(50)), 1))
+        self.assertEqual(order, list(range(50)))
 
-    def test_a_waiter_far_back_neither_writes_nor_watches_until_it_has_moved_up(self):
+    def test_an_expiry_is_noticed(self):
         self.db.lock("lock", ttl=LONG)
-        self.db.put(QUEUE, json.dumps(early_tickets(MOST_AHEAD)))
-        requests = self.record_requests()
-        self.start_waiter()
-        until(lambda: len(requests("/mget")) > 2)
-        self.assertEqual((requests("/batch"), requests("/watch")), ([], []))
-        self.db.put(QUEUE, json.dumps(early_tickets(MOST_AHEAD - 1)))
-        self.wait_for_queue(MOST_AHEAD)
-
-    def test_a_waiter_sleeps_until_half_of_those_ahead_are_done(self):
-        def hand_over():
-            self.db.put("lock", "other")
-            self.db.delete("lock")
-
-        self.enterContext(constant("_POLL_SECONDS", LONG))
-        self.db.lock("lock", ttl=LONG)
-        self.db.put(QUEUE, json.dumps(early_tickets(10)))
-        look = self.enterContext(patch.object(Contender, "_look", autospec=True, side_effect=Contender._look))
         waiter = self.start_waiter()
-        # The start of the watch causes the second look.
-        until(lambda: look.call_count == 2)
-        for _ in range(5):
-            self.assertEqual(look.call_count, 2)
-            hand_over()
-        until(lambda: look.call_count == 3)
-        self.db.delete(QUEUE)
-        for _ in range(5):
-            hand_over()
-        waiter.result(60)
+        wait_for_waiters(1)
+        self.db.batch(Batch().expire("lock", 0.05))
+        self.assertTrue(waiter.result(WAIT_SECONDS).is_held)
 
-    def count_backoffs_after_three_conflicts(self):
-        self.db.lock("lock", ttl=LONG)
-        pause_after = self.enterContext(patch("firn_client._time.pause_after", return_value=0))
-        script(",".join(["pass", "refuse condition_failed"] * 3))
-        self.start_waiter(self.connect(PROXY))
-        self.wait_for_queue(1)
-        return pause_after.call_count
-
-    def test_a_few_conflicts_on_the_queue_do_not_make_a_waiter_back_off(self):
-        self.assertEqual(self.count_backoffs_after_three_conflicts(), 0)
-
-    def test_lasting_conflicts_on_the_queue_make_a_waiter_back_off(self):
-        self.enterContext(constant("_CROWDED_AFTER_SECONDS", 0))
-        self.assertEqual(self.count_backoffs_after_three_conflicts(), 3)
-
-    def test_beyond_the_limit_on_watches_waiters_poll(self):
-        keys = [f"lock {number}" for number in range(MOST_WATCHES + 4)]
-        locks = [self.db.lock(key, ttl=LONG) for key in keys]
-        waiters = [self.start_waiter(self.db, key) for key in keys]
-        until(lambda: self.db.count() == 2 * len(keys) and len(watch_threads()) >= MOST_WATCHES)
-        self.assertEqual(len(watch_threads()), MOST_WATCHES)
+    def test_waiters_do_not_take_the_connection_of_the_release(self):
+        db = self.connect(connections=1)
+        keys = [f"lock {number}" for number in range(8)]
+        locks = [db.lock(key, ttl=LONG) for key in keys]
+        waiters = [self.start_waiter(db, key) for key in keys]
+        wait_for_waiters(len(keys))
+        self.assertEqual(db.count(), len(keys))
         for lock, waiter in zip(locks, waiters, strict=True):
             lock.release()
-            self.assertTrue(waiter.result(60).is_held)
-        until(lambda: not watch_threads())
+            self.assertGreater(waiter.result(WAIT_SECONDS).token, lock.token)
 
 
-class Leaving(Case):
-    def start_process(self):
+class Leaving(WithOneRequest):
+    def test_a_killed_waiter_gets_no_lock(self):
+        held = self.db.lock("lock", ttl=LONG)
         text = f"import firn_client; firn_client.Client('{SERVER}').lock('lock', ttl=600, wait=600)"
-        process = self.enterContext(subprocess.Popen([sys.executable, "-c", text]))
-        self.addCleanup(process.kill)
-        return process
-
-    def test_killed_waiters_are_removed_together(self):
-        self.enterContext(patch("firn_client._watch.is_queue_key", return_value=False))
-        held = self.db.lock("lock", ttl=LONG)
-        processes = [self.start_process() for _ in range(3)]
-        self.wait_for_queue(3)
-        for process in processes:
-            process.kill()
-            process.wait()
-        waiter = self.start_waiter()
-        self.wait_for_queue(4)
-        with constant("_DEAD_AFTER_SECONDS", 0.1), self.db.watch(prefix=QUEUE) as watch:
-            held.release()
-            self.assertTrue(waiter.result(60).is_held)
-            self.assertEqual((len(next(watch).json()), next(watch).op), (1, "delete"))
-
-    def test_a_frozen_waiter_is_passed_and_then_served(self):
-        held = self.db.lock("lock", ttl=LONG)
-        process = self.start_process()
-        self.wait_for_queue(1)
-        process.send_signal(signal.SIGSTOP)
-        os.waitpid(process.pid, os.WUNTRACED)
+        with subprocess.Popen([sys.executable, "-c", text]) as process:
+            try:
+                wait_for_waiters(1)
+            finally:
+                process.kill()
+        wait_for_waiters(0)
         held.release()
-        with constant("_DEAD_AFTER_SECONDS", 0.1):
-            self.db.lock("lock", ttl=LONG, wait=LONG).release()
-        process.send_signal(signal.SIGCONT)
-        self.assertEqual(process.wait(60), 0)
+        self.assertIsNone(self.db.get("lock"))
 
-    def test_nobody_counts_as_dead_while_the_lock_is_held(self):
-        self.db.lock("lock", ttl=LONG)
-        self.db.put(QUEUE, '[[1,1,"first"]]')
-        with constant("_DEAD_AFTER_SECONDS", 0):
-            self.assertRaisesRegex(FirnError, "lock_busy", self.db.lock, "lock", ttl=LONG, wait=0.6)
-        self.assertEqual(self.queue(), [[1, 1, "first"]])
-
-    def test_a_short_wait_gets_a_free_lock_and_removes_all_dead_waiters(self):
-        self.db.put(QUEUE, '[[1,1,"dead"],[2,2,"dead too"]]')
-
-        def is_removed():
-            self.db.lock("lock", ttl=LONG, wait=0.2).release()
-            return [1, 1, "dead"] not in self.queue()
-
-        until(is_removed)
-        self.assertEqual(self.queue(), [])
-
-    def test_a_cancelled_waiter_leaves_and_the_next_moves_up(self):
+    def test_a_cancelled_waiter_gets_no_lock_and_the_next_moves_up(self):
         async def run():
             async with AsyncClient(SERVER) as db:
+                alone = asyncio.create_task(db.lock("lock", ttl=LONG, wait=LONG))
+                await asyncio.to_thread(wait_for_waiters, 1)
+                alone.cancel()
+                await asyncio.to_thread(wait_for_waiters, 0)
+                held.release()
+                self.assertIsNone(await db.get("lock"))
+
+                again = await db.lock("lock", ttl=LONG)
                 first, second, third = [asyncio.create_task(db.lock("lock", ttl=LONG, wait=LONG)) for _ in range(3)]
-                await asyncio.to_thread(self.wait_for_queue, 1)
-                [ticket] = self.queue()
+                await asyncio.sleep(0)
                 second.cancel()
                 first.cancel()
                 await asyncio.wait([first, second])
-                self.assertEqual((first.cancelled(), second.cancelled(), ticket in self.queue()), (True, True, False))
-                held.release()
-                return await third
+                await asyncio.to_thread(wait_for_waiters, 1)
+                await again.release()
+                self.assertGreater((await third).token, again.token)
 
         held = self.db.lock("lock", ttl=LONG)
-        self.assertGreater(asyncio.run(run()).token, held.token)
-        self.assertEqual(self.queue(), [])
+        asyncio.run(run())
 
     def test_a_caller_behind_another_keeps_its_own_deadline(self):
         held = self.db.lock("lock", ttl=LONG)
         first = self.start_waiter(self.db)
-        self.wait_for_queue(1)
+        wait_for_waiters(1)
         self.assertRaisesRegex(FirnError, "lock_busy", self.db.lock, "lock", ttl=LONG, wait=0.05)
         held.release()
-        self.assertTrue(first.result(60).is_held)
+        self.assertTrue(first.result(WAIT_SECONDS).is_held)
 
     def test_closing_the_client_ends_all_its_waits(self):
         self.db.lock("lock", ttl=LONG)
         db = self.connect()
         waiters = [self.start_waiter(db) for _ in range(3)]
-        self.wait_for_queue(1)
+        wait_for_line(db, 3)
+        wait_for_waiters(1)
         db.close()
-        self.assertEqual({waiter.exception(60).code for waiter in waiters}, {"client_closed"})
-        until(lambda: not watch_threads())
+        self.assertEqual({waiter.exception(WAIT_SECONDS).code for waiter in waiters}, {"client_closed"})
 
     def test_a_forked_child_does_not_wait_behind_the_threads_of_its_parent(self):
-        self.db.lock("lock", ttl=LONG)
-        self.start_waiter(self.db)
-        self.wait_for_queue(1)
+        held = self.db.lock("lock", ttl=LONG)
+        waiter = self.start_waiter(self.db)
+        wait_for_waiters(1)
         child = os.fork()
         if child == 0:
             try:
@@ -394,39 +215,113 @@ class Leaving(Case):
                 os._exit(0)
         self.addCleanup(os.waitpid, child, 0)
         self.addCleanup(os.kill, child, signal.SIGKILL)
-        self.wait_for_queue(2)
+        wait_for_waiters(2)
+        self.assertTrue(held.is_held and not waiter.done())
+
+
+class Requests(Case):
+    def setUp(self):
+        super().setUp()
+        self.store = self.enterContext(MockStore())
+
+    def test_taking_extending_and_releasing_are_one_request_each(self):
+        proxied = self.connect(PROXY)
+        for wait in [0, LONG]:
+            lock = proxied.lock("lock", ttl=LONG, wait=wait)
+            self.assertEqual(len(script()), 1)
+            lock.extend(LONG)
+            self.assertEqual(len(script()), 1)
+            lock.release()
+            self.assertEqual(len(script()), 1)
+
+    def test_all_requests_of_a_wait_have_one_key_and_keep_its_place(self):
+        waiter = self.start_waiter(self.connect(self.store.address))
+        requests = []
+        for code in ["lock_busy", "lock_busy", "no_leader"]:
+            requests.append(self.store.next_blocking())
+            requests[-1].refuse(code)
+        requests.append(self.store.next_blocking())
+        requests[-1].reply({"versions": [7], "waited_ms": 0})
+        self.assertEqual(waiter.result(WAIT_SECONDS).token, 7)
+        queries = [query_of(request) for request in requests]
+        self.assertEqual([query["wait"] for query in queries], ["0ms", "1000ms", "1000ms", "1000ms"])
+        self.assertEqual({query["idempotency_key"] for query in queries}, {requests[0].ops[0]["value"]})
+        waited = [milliseconds(query["waited"]) for query in queries[1:]]
+        # The retry comes after a pause.
+        self.assertTrue(waited[0] <= waited[1] < waited[2], waited)
+
+    def test_a_lock_that_was_busy_is_awaited_at_once(self):
+        proxied = self.connect(PROXY)
+        with self.db.lock("lock", ttl=LONG):
+            self.assertRaisesRegex(FirnError, "lock_busy", proxied.lock, "lock", ttl=LONG)
+        script()
+        for key in ["lock", "other"]:
+            proxied.lock(key, ttl=LONG, wait=LONG)
+        self.assertEqual([re.search(r"wait=(\w+)", line)[1] for line in script()], ["1000ms", "0ms"])
+
+    def test_a_waiter_pauses_if_the_server_has_no_room(self):
+        with patch("firn_client._io.BlockingIo.sleep") as sleep:
+            waiter = self.start_waiter(self.connect(self.store.address))
+            self.store.next_blocking().refuse("lock_busy")
+            self.store.next_blocking().reply(problem("lock_busy") | {"retry_after_ms": 250}, HTTPStatus.CONFLICT)
+            self.store.next_blocking().reply({"versions": [7], "waited_ms": 0})
+            waiter.result(WAIT_SECONDS)
+        sleep.assert_called_once_with(0.25)
+
+    def test_the_lease_begins_with_the_write(self):
+        waiter = self.start_waiter(self.connect(self.store.address))
+        self.store.next_blocking().refuse("lock_busy")
+        request = self.store.next_blocking()
+        with patch("time.time", return_value=time.time() + LONG) as clock:
+            request.reply({"versions": [7], "waited_ms": LONG * 1000})
+            lock = waiter.result(WAIT_SECONDS)
+            self.assertTrue(lock.is_held)
+            clock.return_value += LONG
+            self.assertFalse(lock.is_held)
+
+    def test_a_stored_result_is_extended_at_once(self):
+        script("lose")
+        lock = self.connect(PROXY).lock("lock", ttl=LONG)
+        self.assertEqual(len(script()), 3)
+        self.assertGreater(self.db.get("lock").version, lock.token)
+
+    def test_a_busy_lock_is_a_certain_outcome(self):
+        self.db.lock("lock", ttl=LONG)
+        script("lose")
+        self.assertRaisesRegex(FirnError, "lock_busy", self.connect(PROXY).lock, "lock", ttl=LONG)
+
+    def test_a_wait_may_be_longer_than_the_timeout(self):
+        waiter = self.start_waiter(self.connect(self.store.address, timeout=LONG))
+        self.store.next_blocking().refuse("lock_busy")
+        with patch("firn_client._lock_wait._LONGEST_REQUEST", LONG):
+            self.store.next_blocking().refuse("lock_busy")
+            self.store.next_blocking().refuse("lock_busy")
+            request = self.store.next_blocking()
+        request.reply({"versions": [7], "waited_ms": 0})
+        self.assertTrue(waiter.result(WAIT_SECONDS).is_held)
+        self.assertGreater(int(request.headers["kv-timeout"]), LONG * 1000)
 
     def test_a_wait_that_a_child_inherits_fails(self):
         """Under gevent, the waiter goes on in the child. Both would take the lock with one ID."""
-        self.db.lock("lock", ttl=LONG)
-        waiter = self.start_waiter()
-        self.wait_for_queue(1)
-        with patch("firn_client._lock_wait.this_process", return_value=None):
-            self.assertEqual(waiter.exception(60).code, "forked")
-        self.assertEqual(len(self.queue()), 1)
+        waiter = self.start_waiter(self.connect(self.store.address))
+        request = self.store.next_blocking()
+        with patch("firn_client._wire.this_process", return_value=None):
+            request.refuse("lock_busy")
+            self.assertEqual(waiter.exception(WAIT_SECONDS).code, "forked")
 
 
-class WithoutTheQueue(Case):
-    def hand_over(self, key, db=None):
-        held = self.db.lock(key, ttl=LONG)
-        with patch.object(Contender, "_look", autospec=True, side_effect=Contender._look) as look:
-            waiter = self.start_waiter(db, key)
-            until(lambda: look.call_count > 2 or waiter.done())
-        held.release()
-        waiter.result(60).release()
-
-    def test_holders_that_know_no_queue_exclude_these(self):
-        def take_as_released_clients_do():
+class Exclusion(Case):
+    def test_holders_that_only_put_if_absent_exclude_these(self):
+        def put_if_absent():
             while True:
                 with suppress(ConditionFailed):
-                    if self.db.get("lock") is None:
-                        return self.db.put("lock", uuid.uuid4().hex, ttl=LONG, if_absent=True)
+                    return self.db.put("lock", uuid.uuid4().hex, ttl=LONG, if_absent=True)
                 time.sleep(0.005)
 
-        def work(is_old):
+        def work(is_plain):
             db = self.connect()
             for _ in range(10):
-                token = take_as_released_clients_do() if is_old else db.lock("lock", ttl=LONG, wait=LONG).token
+                token = put_if_absent() if is_plain else db.lock("lock", ttl=LONG, wait=LONG).token
                 db.put("tokens", json.dumps([*db.get("tokens").json(), token]))
                 db.delete("lock", if_version=token)
 
@@ -435,30 +330,13 @@ class WithoutTheQueue(Case):
         tokens = self.db.get("tokens").json()
         self.assertEqual((len(tokens), tokens), (40, sorted(set(tokens))))
 
-    def test_a_value_that_is_no_queue_counts_as_empty(self):
-        for value in [b"\xff", "{}", "[1]", '[[1,"2","a"],[1,2,"b"]]', "[" * 10_000]:
-            self.db.put(QUEUE, value)
-            self.hand_over("lock")
-            self.assertIsNone(self.db.get(QUEUE))
-
-    def test_a_collection_in_its_place(self):
-        control.post(f"http://{SERVER}/v1/command", json=["SADD", QUEUE.decode(), "1"]).raise_for_status()
-        self.hand_over("lock")
-
     def test_the_longest_key(self):
-        self.hand_over("k" * 65_535)
-
-    def test_a_refused_ticket(self):
-        # Only the start of the watch causes the third look. So the watch takes no step of the next script.
-        self.enterContext(constant("_POLL_SECONDS", LONG))
-        for code in ["permission_denied", "disk_full"]:
-            script(f"pass,refuse {code}")
-            self.hand_over("lock", self.connect(PROXY))
-            self.assertEqual(sum("/mget" in line for line in script()), 1)
-
-    def test_an_error_of_the_lock_itself_is_raised(self):
-        control.post(f"http://{SERVER}/v1/command", json=["SADD", "lock", "1"]).raise_for_status()
-        self.assertRaisesRegex(FirnError, "wrong_type", self.db.lock, "lock", ttl=LONG, wait=LONG)
+        key = "k" * 65_535
+        held = self.db.lock(key, ttl=LONG)
+        waiter = self.start_waiter(key=key)
+        wait_for_waiters(1)
+        held.release()
+        self.assertTrue(waiter.result(WAIT_SECONDS).is_held)
         self.assertRaisesRegex(FirnError, "key_too_large", self.db.lock, "k" * 70_000, ttl=LONG, wait=LONG)
 
 

@@ -137,7 +137,7 @@ class Spans(unittest.TestCase):
         parents = [span.parent for span in exporter.get_finished_spans() if span.name == "put default"]
         self.assertCountEqual(parents, callers)
 
-    def test_polling_and_renewals_make_no_spans(self):
+    def test_waiting_and_renewals_make_no_spans(self):
         with self.db.lock(SECRET, ttl=600, renew=True) as lock:
             self.assertRaisesRegex(FirnError, "lock_busy", self.db.lock, SECRET, ttl=600, wait=0.3)
             with self.db.watch() as watch, patch("time.time", return_value=time.time() + 250):

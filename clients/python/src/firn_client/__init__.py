@@ -11,9 +11,9 @@ from ._consistency import Consistency
 from ._errors import BulkFailure, BulkWriteFailed, ConditionFailed, FirnError, OutcomeUnknown
 from ._lock import AsyncLock
 from ._mirror import AsyncMirror
-from ._range import Snapshot
+from ._range import Page, Snapshot
 from ._transaction import AsyncTransaction
-from ._tuple import pack, unpack
+from ._tuple import pack, pack_partial, unpack
 from ._values import Entry, Json
 from ._watch import AsyncWatch, Event
 
@@ -39,9 +39,11 @@ __all__ = [
     "Lock",
     "Mirror",
     "OutcomeUnknown",
+    "Page",
     "Snapshot",
     "Transaction",
     "Watch",
     "pack",
+    "pack_partial",
     "unpack",
 ]

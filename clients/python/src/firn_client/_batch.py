@@ -38,7 +38,7 @@ class Condition(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class BatchResults:
-    """For each operation: the new version if it writes, and the entry if it is an increment or finds a key."""
+    """For each operation: the new version if it writes, and an entry if it increments, appends or finds a key."""
 
     versions: list[int | None]
     results: list[Entry | None]
@@ -65,6 +65,19 @@ class Batch:
     def increment(self, key: Key, by: int = 1, **condition: Unpack[Condition]) -> Self:
         """Adds to a decimal 64-bit integer, and keeps its TTL. A missing key counts as 0."""
         return self._add("increment", key, condition, by=str(by))
+
+    def append(self, counter: Key, prefix: Key, value: Value, *, ttl: Duration | None = None) -> Self:
+        """Increments `counter`, and writes the key of `prefix` and that number. So numbers follow the order of commits.
+
+        The number is a further element of a tuple, and otherwise twenty digits. The result has the new key, and the
+        number as its value.
+        """
+        op = put_op(counter, value, ttl, {})
+        op["op"] = "append"
+        op["encoding"] = "tuple" if isinstance(prefix, tuple) else "decimal"
+        _set_key(op, "prefix", prefix)
+        self._ops.append(op)
+        return self
 
     def expire(self, key: Key, ttl: Duration, **condition: Unpack[Condition]) -> Self:
         """Sets the TTL of a key, which must exist."""
@@ -108,6 +121,9 @@ class Batch:
         """Moves the last operation to another namespace."""
         self._ops[-1]["ns"] = name
         return self
+
+    def _check_value(self, key: Key, value: bytes) -> Self:
+        return self._add("check", key, {}, if_value_b64=to_base64(value))
 
     def _add(self, op: str, key: Key, condition: Condition, **members: object) -> Self:
         self._ops.append(key_op(op, key, condition) | members)

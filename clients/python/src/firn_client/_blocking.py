@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
+from ._batch import BatchResults
 from ._bounds import Bounds
 from ._bulk import AsyncBulkWriter, OnFailure
 from ._client import AsyncClient
@@ -13,7 +14,7 @@ from ._consistency import Consistency
 from ._io import BlockingIo, run_blocking
 from ._lock import AsyncLock
 from ._mirror import AsyncMirror
-from ._range import Pages, RangeOptions, Reading, Snapshot
+from ._range import OnWatchToken, Pages, RangeOptions, Reading, Snapshot
 from ._settings import Settings
 from ._tracing import iteration_span
 from ._transaction import AsyncTransaction
@@ -34,6 +35,26 @@ def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> 
     return call
 
 
+def _forwarded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    """The same for a method that is no coroutine."""
+
+    @functools.wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return method(self._inner, *args, **kwargs)
+
+    return call
+
+
+class _Context:
+    """Makes `with` do what `async with` does for `self._inner`."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self: Any, kind: object, error: BaseException | None, traceback: object) -> None:
+        run_blocking(self._inner.__aexit__(kind, error, traceback))
+
+
 class Transaction:
     """One run of the function of `Client.transact`. See `AsyncTransaction`."""
 
@@ -41,27 +62,27 @@ class Transaction:
         self._inner = inner
 
     get = _blocking(AsyncTransaction.get)
+    multi_get = _blocking(AsyncTransaction.multi_get)
     range = _blocking(AsyncTransaction.range)
+    put = _forwarded(AsyncTransaction.put)
+    delete = _forwarded(AsyncTransaction.delete)
+    increment = _forwarded(AsyncTransaction.increment)
+    append = _forwarded(AsyncTransaction.append)
+    expire = _forwarded(AsyncTransaction.expire)
+    persist = _forwarded(AsyncTransaction.persist)
+    delete_range = _forwarded(AsyncTransaction.delete_range)
 
-    def put(self, key: Key, value: Value, *, ttl: Duration | None = None) -> None:
-        self._inner.put(key, value, ttl=ttl)
-
-    def delete(self, key: Key) -> None:
-        self._inner.delete(key)
+    def namespace(self, name: str) -> "Transaction":
+        """The same transaction in another namespace."""
+        return Transaction(self._inner.namespace(name))
 
 
-class Lock:
+class Lock(_Context):
     """A lock that was taken, with its fencing `token`. `with` releases it. See `AsyncLock`."""
 
     def __init__(self, inner: AsyncLock) -> None:
         self._inner = inner
         self.token = inner.token
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        run_blocking(self._inner.__aexit__(kind, error, traceback))
 
     def check(self, transaction: Transaction) -> None:
         """Lets a transaction commit only while this lock is held."""
@@ -76,7 +97,7 @@ class Lock:
     release = _blocking(AsyncLock.release)
 
 
-class Watch:
+class Watch(_Context):
     """An endless iterator over changes, each once. `with` closes it. See `AsyncWatch`."""
 
     def __init__(self, inner: AsyncWatch) -> None:
@@ -91,12 +112,6 @@ class Watch:
         except StopAsyncIteration:
             raise StopIteration from None
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
     @property
     def token(self) -> str:
         return self._inner.token
@@ -108,7 +123,7 @@ class Watch:
     close = _blocking(AsyncWatch.close)
 
 
-class Mirror:
+class Mirror(_Context):
     """A local copy of a range, which a thread keeps up to date. `with` closes it. See `AsyncMirror`."""
 
     def __init__(self, inner: AsyncMirror) -> None:
@@ -123,29 +138,22 @@ class Mirror:
             self._latest = latest
         return latest
 
-    def __enter__(self) -> Self:
-        return self
-
     def __exit__(self, *exception: object) -> None:
         self.close()
-
-    def get(self, key: Key) -> Entry | None:
-        return self._inner.get(key)
-
-    def entries(self) -> list[Entry]:
-        return self._inner.entries()
 
     @property
     def is_current(self) -> bool:
         return self._inner.is_current
 
+    get = _forwarded(AsyncMirror.get)
+    entries = _forwarded(AsyncMirror.entries)
     changed = _blocking(AsyncMirror.changed)
 
     def close(self) -> None:
         run_blocking(self._latest.close())
 
 
-class BulkWriter:
+class BulkWriter(_Context):
     """Sends puts and deletes in batches, from threads of its own. `with` closes it. See `AsyncBulkWriter`."""
 
     def __init__(self, inner: AsyncBulkWriter) -> None:
@@ -153,12 +161,6 @@ class BulkWriter:
 
     def __del__(self) -> None:
         self._inner._on_dropped()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        run_blocking(self._inner.__aexit__(kind, error, traceback))
 
     def put(self, key: Key, value: Value, *, ttl: Duration | None = None) -> None:
         """Takes a put. It waits only if the store has fallen behind."""
@@ -175,17 +177,11 @@ class _InnerClient(AsyncClient):
     _IO = BlockingIo
 
 
-class Client:
+class Client(_Context):
     """A client of one namespace, which threads can share. `addresses` are nodes of one store."""
 
     def __init__(self, addresses: str | Sequence[str], **settings: Unpack[Settings]) -> None:
         self._inner = _InnerClient(addresses, **settings)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
 
     close = _blocking(AsyncClient.close)
     create_namespace = _blocking(AsyncClient.create_namespace)
@@ -197,6 +193,7 @@ class Client:
     increment = _blocking(AsyncClient.increment)
     batch = _blocking(AsyncClient.batch)
     read_range = _blocking(AsyncClient.read_range)
+    page = _blocking(AsyncClient.page)
     count = _blocking(AsyncClient.count)
 
     def namespace(self, name: str) -> Self:
@@ -219,13 +216,15 @@ class Client:
         self,
         *,
         snapshot: bool = True,
+        on_watch_token: OnWatchToken | None = None,
         consistency: Consistency = "linearizable",
         timeout: Duration | None = None,
         **options: Unpack[RangeOptions],
     ) -> Generator[Entry, None, None]:
         """Iterates over one snapshot. See `AsyncClient.range`."""
         transport = self._inner._transport.for_call(timeout)
-        pages = Pages(transport, self._inner._path, options, Reading(snapshot, consistency=consistency))
+        reading = Reading(snapshot, consistency=consistency, on_watch_token=on_watch_token)
+        pages = Pages(transport, self._inner._path, options, reading)
         with iteration_span(transport, self._inner._path, "range"):
             try:
                 while not pages.is_done:
@@ -246,6 +245,13 @@ class Client:
 
     def transact(self, function: Callable[[Transaction], T], *, timeout: Duration | None = None) -> T:
         """Runs a function as a serializable transaction, and again after a conflict. See `AsyncClient.transact`."""
+        result, _ = self.transact_results(function, timeout=timeout)
+        return result
+
+    def transact_results(
+        self, function: Callable[[Transaction], T], *, timeout: Duration | None = None
+    ) -> tuple[T, BatchResults]:
+        """Like `transact`, and also returns the versions and results of the writes, by the index that each returned."""
 
         async def run(transaction: AsyncTransaction) -> T:
             result = function(Transaction(transaction))
@@ -253,7 +259,7 @@ class Client:
                 raise TypeError("an async function needs AsyncClient")
             return result
 
-        return run_blocking(self._inner.transact(run, timeout=timeout))
+        return run_blocking(self._inner.transact_results(run, timeout=timeout))
 
     def lock(self, key: Key, *, ttl: Duration, wait: Duration = 0, renew: bool = False) -> Lock:
         """Takes a lock for the time `ttl`, which a thread extends if `renew` is set. See `AsyncClient.lock`."""

@@ -35,6 +35,8 @@ class Limits:
     is_renewal: bool = False
     # A write in doubt may make more.
     most_attempts: float = math.inf
+    # For a put that waits in the server: when its caller began to wait, by `time.monotonic`.
+    waiting_since: float | None = None
 
 
 class Call:
@@ -104,8 +106,6 @@ class Call:
         if dispatcher.acquire_if_quiet():
             self._connection_of = dispatcher.unqueued
             return None
-        if self._limits.is_renewal:
-            return dispatcher.renewals
         return dispatcher.writes if self._is_write else dispatcher.gets
 
     def _needs_key(self) -> bool:
@@ -127,7 +127,8 @@ class Call:
     async def _send_alone(self) -> Any:
         request = self._request()
         may_have_waited = self._retries is not None or self._connection_of is None
-        if not self._connection_of:
+        # Waiters do not count against `connections`, or they could keep the release of their lock from being sent.
+        if not self._connection_of and self._limits.waiting_since is None:
             queue = self._queue_of_lone(request)
             if not await self._session.dispatcher.acquire(queue, self._deadline):
                 return NotRun.OUT_OF_TIME
@@ -167,6 +168,9 @@ class Call:
         separator = "&" if "?" in request.target else "?"
         text = quote(self._key.text, safe="") if self._key_kind == "own" else self._key.text
         target = f"{request.target}{separator}{self._key.name}={text}"
+        if self._limits.waiting_since is not None:
+            waited = time.monotonic() - self._limits.waiting_since
+            target += f"&waited={int(waited * 1000)}ms"
         return Request(request.method, target, request.body, request.headers, request.is_raw, request.is_follow_up)
 
     def _plan(self) -> Plan:

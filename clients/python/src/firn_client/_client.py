@@ -5,28 +5,26 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from dataclasses import replace
 from typing import Self, TypeVar, Unpack, cast
 
-from . import _keys
+from . import _keys, _range
 from ._batch import Batch, BatchResults, Condition
 from ._bounds import Bounds, query_of, resolve
 from ._bulk import AsyncBulkWriter, OnFailure, close_writers
 from ._consistency import Consistency, with_consistency
 from ._http import Request
 from ._io import AsyncIo, Io
-from ._lock import AsyncLock, checked_ttl, take_lock
+from ._lock import AsyncLock, take_lock
 from ._mirror import AsyncMirror
 from ._ops import namespace_of, path_of
-from ._range import FOR_ANY_USE, Pages, RangeOptions, Reading, Snapshot, read_range
+from ._range import FOR_ANY_USE, OnWatchToken, Page, PageOptions, Pages, RangeOptions, Reading, Snapshot
 from ._settings import Settings
 from ._tracing import iteration_span, span
 from ._transact import Runs
 from ._transaction import AsyncTransaction
 from ._transport import Transport
-from ._values import Duration, Entry, Json, Key, Value, key_bytes, to_seconds
+from ._values import Duration, Entry, Key, Value, key_bytes, listed_keys, to_seconds
 from ._watch import AsyncWatch, WatchOptions
 
 T = TypeVar("T")
-
-_KEY_TYPES = (str, bytes, bytearray, memoryview, tuple, Json)
 
 
 class AsyncClient:
@@ -85,11 +83,7 @@ class AsyncClient:
         self, keys: Iterable[Key], *, consistency: Consistency = "linearizable", timeout: Duration | None = None
     ) -> list[Entry | None]:
         """Reads several keys from one snapshot."""
-        if isinstance(keys, str | bytes | bytearray | memoryview):
-            raise TypeError("multi_get takes a list of keys: for one key, use get")
-        if isinstance(keys, tuple) and not all(isinstance(key, _KEY_TYPES) for key in keys):
-            raise TypeError("multi_get takes a list of keys: for one tuple key, write [key], or use get")
-        listed = list(keys)
+        listed = listed_keys(keys)
         with span(self._transport, self._path, "multi_get", len(listed)):
             return await _keys.multi_get(self._transport.for_call(timeout), self._path, listed, consistency=consistency)
 
@@ -157,6 +151,7 @@ class AsyncClient:
         self,
         *,
         snapshot: bool = True,
+        on_watch_token: OnWatchToken | None = None,
         consistency: Consistency = "linearizable",
         timeout: Duration | None = None,
         **options: Unpack[RangeOptions],
@@ -164,8 +159,9 @@ class AsyncClient:
         """Iterates over one snapshot. Raises `snapshot_expired` if its node stops, or if one entry takes an hour.
 
         With `snapshot=False`, each page shows its own instant, and nothing expires. `timeout` is for each page.
+        Before the first entry, `on_watch_token` gets the token from which `watch` shows exactly the later changes.
         """
-        reading = Reading(snapshot, consistency=consistency)
+        reading = Reading(snapshot, consistency=consistency, on_watch_token=on_watch_token)
         pages = Pages(self._transport.for_call(timeout), self._path, options, reading)
         with iteration_span(self._transport, self._path, "range"):
             try:
@@ -187,7 +183,19 @@ class AsyncClient:
         """Reads one snapshot into memory. Starts over, until the timeout, if the snapshot is lost."""
         reading = replace(FOR_ANY_USE, consistency=consistency)
         with span(self._transport, self._path, "read_range"):
-            return await read_range(self._transport.for_call(timeout), self._path, options, reading)
+            return await _range.read_range(self._transport.for_call(timeout), self._path, options, reading)
+
+    async def page(
+        self,
+        cursor: str | None = None,
+        *,
+        consistency: Consistency = "linearizable",
+        timeout: Duration | None = None,
+        **options: Unpack[PageOptions],
+    ) -> Page:
+        """Reads the first page, or that of a cursor. Any process can use a cursor, with the same range, at any time."""
+        with span(self._transport, self._path, "page"):
+            return await _range.read_page(self._transport.for_call(timeout), self._path, options, cursor, consistency)
 
     async def count(
         self, *, consistency: Consistency = "linearizable", timeout: Duration | None = None, **bounds: Unpack[Bounds]
@@ -214,15 +222,22 @@ class AsyncClient:
 
         So the function should have no other effects. If it raises an exception, nothing is written.
         """
+        result, _ = await self.transact_results(function, timeout=timeout)
+        return result
+
+    async def transact_results(
+        self, function: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: Duration | None = None
+    ) -> tuple[T, BatchResults]:
+        """Like `transact`, and also returns the versions and results of the writes, by the index that each returned."""
         with span(self._transport, self._path, "transact"):
-            return await Runs(self._transport.for_call(timeout), self._path, function, is_traced=True).finish()
+            return await Runs(self._transport.for_call(timeout), self._path, function).finish()
 
     async def lock(self, key: Key, *, ttl: Duration, wait: Duration = 0, renew: bool = False) -> AsyncLock:
         """Takes a lock for the time `ttl`. Raises `lock_busy` if another holder still has it after `wait`.
 
-        Waiters get it about in order. With `renew`, it extends itself in the background until it is released or lost.
+        Waiters get it in order. With `renew`, it extends itself in the background until it is released or lost.
         """
-        seconds = checked_ttl(ttl)
+        seconds = to_seconds(ttl)
         with span(self._transport, self._path, "lock"):
             return await take_lock(self._transport, self._path, key_bytes(key), seconds, to_seconds(wait), renew)
 

@@ -1,5 +1,6 @@
 """The errors of calls. Invalid arguments raise `ValueError` or `TypeError` instead, and nothing is sent."""
 
+import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -8,6 +9,8 @@ from ._tuple import unpack
 from ._values import Duration, Json
 
 _SHOWN_KEY_BYTES = 200
+# How a server before 0.1.6 refuses the requests of locks, appends and pages.
+_TOO_OLD = re.compile(r'"(wait|both_ways)" is not a parameter|unknown field `(encoding|if_value)')
 
 
 class FirnError(Exception):
@@ -30,6 +33,10 @@ class FirnError(Exception):
     def __str__(self) -> str:
         return f"{self.detail} ({self.code})"
 
+    def _prefix(self, text: str) -> None:
+        self.detail = f"{text} {self.detail}"
+        self.args = (self.code, self.detail)
+
 
 class ConditionFailed(FirnError):
     """A condition did not hold."""
@@ -37,10 +44,6 @@ class ConditionFailed(FirnError):
     def _name(self, key: bytes, what: str = "the key") -> None:
         self.key = key
         self._prefix(f"{what} {shown(key)}:")
-
-    def _prefix(self, text: str) -> None:
-        self.detail = f"{text} {self.detail}"
-        self.args = (self.code, self.detail)
 
 
 class OutcomeUnknown(FirnError):
@@ -82,7 +85,10 @@ def shown(key: bytes) -> str:
 
 def error_of(problem: dict[str, Any]) -> FirnError:
     kind = ConditionFailed if problem["code"] == "condition_failed" else FirnError
-    return kind(problem["code"], problem["detail"], problem)
+    error = kind(problem["code"], problem["detail"], problem)
+    if error.code in ("unknown_parameter", "invalid_json") and _TOO_OLD.search(error.detail):
+        error._prefix("this call needs a server of release 0.1.6 or later:")
+    return error
 
 
 def copy_of(error: FirnError) -> FirnError:

@@ -12,7 +12,7 @@ from ._consistency import Consistency, with_consistency
 from ._errors import ConditionFailed, FirnError, OutcomeUnknown
 from ._group import Line
 from ._http import Request, Response, post
-from ._ops import Get, Op, Write, target_of
+from ._ops import Get, Write, target_of
 from ._transport import Transport
 from ._values import Duration, Entry, Json, Key, Value, check_options, key_bytes, read_entry, to_base64, value_bytes
 
@@ -38,14 +38,11 @@ async def get(
 ) -> Entry | None:
     if not _fits_in_path(key):
         return (await multi_get(transport, path, [key], at, consistency))[0]
-    op = Get(path, key, is_follow_up, consistency)
-    subject: Request | Op = op
-    # Renewals have groups of their own. A large value would be asked for twice: in a group, and then alone.
-    needs_own_queue = is_follow_up and not transport.limits.is_renewal
-    if at or needs_own_queue or transport.last_get.was_large:
-        subject = op.alone(at)
+    op = Get(path, key, consistency)
+    # A large value would be asked for twice: in a group, and then alone.
+    goes_alone = at or is_follow_up or transport.route.last_get_was_large
     try:
-        reply: Response | Line = await transport.read(subject)
+        reply: Response | Line = await transport.read(op.alone(at, is_follow_up) if goes_alone else op)
     except FirnError as error:
         if error.code in _ERRORS_OF_A_KEY:
             error.problem.setdefault("index", 0)
@@ -56,15 +53,15 @@ async def get(
         entry = _entry_of(key, reply) or (await multi_get(transport, path, [key], at, consistency))[0]
     else:
         entry = read_entry(reply["entry"], key) if "entry" in reply else None
-    transport.last_get.was_large = entry is not None and len(entry.value) > _LARGEST_VALUE_IN_GROUP
+    transport.route.last_get_was_large = entry is not None and len(entry.value) > _LARGEST_VALUE_IN_GROUP
     return entry
 
 
 async def multi_get(
-    transport: Transport, path: str, keys: Iterable[Key], at: str = "", consistency: Consistency = "linearizable"
+    transport: Transport, path: str, keys: Iterable[bytes], at: str = "", consistency: Consistency = "linearizable"
 ) -> list[Entry | None]:
     target = f"{path}/mget?at={quote(at)}" if at else f"{path}/mget"
-    body = {"keys": [{"b64": to_base64(key_bytes(key))} for key in keys]}
+    body = {"keys": [{"b64": to_base64(key)} for key in keys]}
     reply = await transport.read(post(with_consistency(target, consistency), body, is_follow_up=bool(at)))
     return [entry and read_entry(entry) for entry in reply["entries"]]
 

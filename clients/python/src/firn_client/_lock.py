@@ -13,15 +13,16 @@ import time
 import uuid
 from typing import Self
 
-from ._errors import FirnError, shown
+from ._batch import Batch
+from ._errors import ConditionFailed, FirnError, shown
 from ._fork import Process, this_process
-from ._io import Io, Signal
+from ._io import Io
 from ._lock_wait import Contender
 from ._time import Stopwatch, pause_after
 from ._tracing import span
-from ._transact import Runs
 from ._transaction import AsyncTransaction
 from ._transport import Transport
+from ._turns import Turns
 from ._values import Duration, to_seconds
 
 # Shares of the TTL. The store's clock may run faster than ours.
@@ -29,37 +30,8 @@ _HELD_SHARE = 0.9
 _RENEWAL_SHARE = 1 / 3
 # Timers stop while the machine sleeps, so a wait looks at the clocks this often.
 _LONGEST_WAIT_SECONDS = 1.0
-
-
-def checked_ttl(ttl: Duration | None) -> float:
-    if ttl is None:
-        raise TypeError("a lock needs a ttl, in seconds or as a timedelta")
-    return to_seconds(ttl)
-
-
-class _Mutex:
-    """A mutex that can be held across an `await`, by a thread or by a task of any event loop."""
-
-    def __init__(self, io: Io) -> None:
-        self._io = io
-        self._guard = threading.Lock()
-        # While the mutex is held: the signal that its release sets.
-        self._released: Signal | None = None
-
-    async def acquire(self) -> None:
-        while True:
-            with self._guard:
-                released = self._released
-                if released is None:
-                    self._released = self._io.signal()
-                    return
-            await released.wait(math.inf)
-
-    def release(self) -> None:
-        with self._guard:
-            if self._released:
-                self._released.set()
-            self._released = None
+# A lock could expire while its write waits for a transaction.
+_NO_WAIT = {"KV-Max-Wait": "0"}
 
 
 class _Lease:
@@ -124,7 +96,7 @@ class AsyncLock:
         self._holder = holder
         self._lease = lease
         # Extensions take turns, so that the lease follows the one that the store has applied last.
-        self._extending = _Mutex(transport.io)
+        self._extending = Turns()
         self._is_released = False
 
     async def __aenter__(self) -> Self:
@@ -152,30 +124,19 @@ class AsyncLock:
 
     async def check(self, transaction: AsyncTransaction) -> None:
         """Lets a transaction commit only while this lock is held."""
-        if transaction._path != self._path:
-            raise ValueError("the lock and the transaction are in different namespaces")
-        entry = await transaction.get(self._key)
-        if entry is None or entry.value != self._holder:
-            # A snapshot may be older than the lock.
-            if not transaction._at:
-                self._lease.end()
-            raise FirnError("lock_lost", f"the lock {shown(self._key)} is no longer held")
-        transaction._locks[entry.key] = self._holder
+        if not await transaction._require_holder(self._path, self._key, self._holder):
+            raise self._lose()
 
     async def extend(self, ttl: Duration) -> None:
         """Makes the lock expire `ttl` from now. Later renewals use this `ttl`."""
         with span(self._transport, self._path, "extend_lock"):
-            await self._extend(self._transport, checked_ttl(ttl))
+            await self._extend(self._transport, to_seconds(ttl))
 
     async def release(self) -> None:
-        async def delete(transaction: AsyncTransaction) -> None:
-            await self.check(transaction)
-            transaction.delete(self._key)
-
         self._require_own_process()
         self._lease.end()
         with span(self._transport, self._path, "release_lock"):
-            await Runs(self._transport, self._path, delete).finish(takes_turns=False)
+            await self._write(self._transport, self._if_held().delete(self._key))
         self._is_released = True
 
     def _require_own_process(self) -> None:
@@ -183,25 +144,31 @@ class AsyncLock:
             detail = "was taken before this process was forked, and only the parent renews it"
             raise FirnError("lock_lost", f"the lock {shown(self._key)} {detail}")
 
-    async def _extend(self, transport: Transport, new_ttl: float | None = None) -> None:
-        async def rewrite(transaction: AsyncTransaction) -> None:
-            # Under gevent, a child inherits a renewal that is between two runs.
-            self._require_own_process()
-            await self.check(transaction)
-            transaction.put(self._key, self._holder, ttl=ttl)
+    def _lose(self) -> FirnError:
+        self._lease.end()
+        return FirnError("lock_lost", f"the lock {shown(self._key)} is no longer held")
 
+    def _if_held(self) -> Batch:
+        return Batch()._check_value(self._key, self._holder)
+
+    async def _write(self, transport: Transport, batch: Batch) -> None:
+        # Under gevent, a child inherits an extension that waits for its turn.
         self._require_own_process()
-        await self._extending.acquire()
         try:
+            await batch._send(transport, self._path, is_follow_up=True, headers=_NO_WAIT)
+        except ConditionFailed:
+            raise self._lose() from None
+
+    async def _extend(self, transport: Transport, new_ttl: float | None = None) -> None:
+        self._require_own_process()
+        async with self._extending.turn(self._path, self._key, transport.io, math.inf):
             ttl = self._lease.ttl if new_ttl is None else new_ttl
             start = Stopwatch()
             # The store may apply a shorter TTL even if the call fails.
             if 0 < ttl * _HELD_SHARE < self._lease.time_until(_HELD_SHARE):
                 self._lease.restart(start, ttl)
-            await Runs(transport, self._path, rewrite).finish(takes_turns=False)
+            await self._write(transport, self._if_held().put(self._key, self._holder, ttl=ttl))
             self._lease.restart(start, ttl)
-        finally:
-            self._extending.release()
 
     async def _renew(self) -> None:
         lease = self._lease
@@ -213,9 +180,9 @@ class AsyncLock:
                 except FirnError:
                     await self.wait_lost(pause_after(lease.start.elapsed() - lease.ttl * _RENEWAL_SHARE))
 
-    async def _begin(self, renew: bool) -> Self:
-        # A retry gets the first attempt's result, even if that lock has expired since.
-        if not self._lease.time_until(_RENEWAL_SHARE if renew else _HELD_SHARE):
+    async def _begin(self, renew: bool, has_known_age: bool) -> Self:
+        # After retries, the lock may be old, or may even have expired.
+        if not has_known_age or not self._lease.time_until(_RENEWAL_SHARE if renew else _HELD_SHARE):
             self._lease = _Lease(self._transport.io, Stopwatch(), self._lease.ttl)
             await self._extend(self._transport)
         if renew:
@@ -226,6 +193,7 @@ class AsyncLock:
 
 async def take_lock(transport: Transport, path: str, key: bytes, ttl: float, wait: float, renew: bool) -> AsyncLock:
     holder = uuid.uuid4().hex
-    taken = await Contender(transport, path, key, holder, ttl, wait).take()
-    lease = _Lease(transport.io, taken.start, ttl)
-    return await AsyncLock(transport, path, key, holder.encode(), taken.token, lease)._begin(renew)
+    taken = await Contender(transport, path, key, holder, ttl).take(wait)
+    lease = _Lease(transport.io, taken.age or Stopwatch(), ttl)
+    lock = AsyncLock(transport, path, key, holder.encode(), taken.token, lease)
+    return await lock._begin(renew, has_known_age=taken.age is not None)

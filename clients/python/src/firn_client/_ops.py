@@ -17,25 +17,24 @@ _TO_BASE64URL = bytes.maketrans(b"+/", b"-_")
 
 
 class Get:
-    __slots__ = ("size", "group_target", "_path", "_key", "_is_follow_up", "_consistency")
+    __slots__ = ("size", "group_target", "_path", "_key", "_consistency")
 
-    def __init__(self, path: str, key: bytes, is_follow_up: bool, consistency: Consistency) -> None:
+    def __init__(self, path: str, key: bytes, consistency: Consistency) -> None:
         self.size = len(key)
         self.group_target = with_consistency(_GROUP_TARGET, consistency)
         self._path = path
         self._key = key
-        self._is_follow_up = is_follow_up
         self._consistency = consistency
 
     def in_group(self) -> dict[str, object]:
         key = binascii.b2a_base64(self._key, newline=False).decode()
         return _in_namespace(self._path, {"op": "get", "key_b64": key})
 
-    def alone(self, at: str = "") -> Request:
+    def alone(self, at: str = "", is_follow_up: bool = False) -> Request:
         target = with_consistency(target_of(self._path, self._key), self._consistency)
         if at:
             target += f"&at={quote(at)}"
-        return Request("GET", target, is_raw=True, is_follow_up=self._is_follow_up)
+        return Request("GET", target, is_raw=True, is_follow_up=is_follow_up)
 
 
 class Write:

@@ -21,8 +21,8 @@ ONLY_SOME_KEYS = {"no_leader", "key_locked"}
 _KEY_REFUSED = "unsupported"
 # How an old server refuses `first_attempt`.
 UNKNOWN_PARAMETER = "unknown_parameter"
-# The server stores these errors under the idempotency key, so no earlier attempt can have succeeded.
-_STORED_RESULTS = {"condition_failed", "wrong_type", "invalid_argument"}
+# With these errors, the server has looked the idempotency key up, so no earlier attempt can have succeeded.
+_CERTAIN = {"condition_failed", "wrong_type", "invalid_argument", "lock_busy"}
 
 _SHORTEST_BACKOFF = 0.01
 _LONGEST_BACKOFF = 1.0
@@ -197,7 +197,7 @@ class Policy:
         return not failed.has_had_reply and failing_for >= _FIRST_CONTACT_LIMIT
 
     def _give_up(self, code: str, moves_client: bool) -> Decision:
-        is_certain = not self.is_in_doubt or code in _STORED_RESULTS
+        is_certain = not self.is_in_doubt or code in _CERTAIN
         return Decision("fail" if is_certain else "unknown", moves_client)
 
 

@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
@@ -12,7 +13,6 @@ from ._errors import FirnError
 from ._fork import this_process
 from ._http import Request
 from ._io import Scheduled
-from ._queue_key import QUEUE_SUFFIX
 from ._time import Backoff
 from ._transport import Transport
 from ._values import Entry, read_entry
@@ -23,14 +23,28 @@ _KEEP_ALIVE_SECONDS = 10.0
 # A forgotten iterator lets go of its snapshot after this time.
 _LONGEST_IDLE_SECONDS = 3600.0
 
+OnWatchToken = Callable[[str], object]
 
-class RangeOptions(Bounds, total=False):
-    """`limit` counts the entries of the whole range, and `page` those of one request."""
 
+class PageOptions(Bounds, total=False):
     reverse: bool
     keys_only: bool
     limit: int
+
+
+class RangeOptions(PageOptions, total=False):
+    """`limit` counts the entries of the whole range, and `page` those of one request."""
+
     page: int
+
+
+@dataclass(frozen=True)
+class Page:
+    """Entries in the order of the range, and the cursors of the pages around them. The ends of the range have none."""
+
+    entries: list[Entry]
+    next_cursor: str | None
+    previous_cursor: str | None
 
 
 @dataclass(frozen=True)
@@ -54,6 +68,7 @@ class Reading:
     watch_token: bool = False
     is_follow_up: bool = False
     consistency: Consistency = "linearizable"
+    on_watch_token: OnWatchToken | None = None
 
 
 FOR_ANY_USE = Reading(fingerprints=True, watch_token=True)
@@ -64,6 +79,8 @@ class Pages:
         self.options = resolve(options, RangeOptions.__annotations__)
         if not isinstance(reading.snapshot, bool):
             raise TypeError(f"snapshot is {reading.snapshot!r}: pass True or False")
+        if reading.on_watch_token and not reading.snapshot:
+            raise ValueError("only a snapshot has a watch token: leave snapshot=False out")
         self.watch_token = ""
         self.fingerprints: list[str] = []
         self.is_done = False
@@ -85,7 +102,9 @@ class Pages:
 
     async def next(self) -> list[Entry]:
         self._used_at = time.monotonic()
-        page, entries = await self._read_page()
+        is_first = not self._cursor
+        page = await self._read_page()
+        entries = list(map(read_entry, page["entries"]))
         self._cursor = page["next_cursor"] or ""
         self._snapshot = page.get("snapshot")
         self._left -= len(entries)
@@ -94,6 +113,8 @@ class Pages:
         if self._timer is None:
             self._start_timer()
         self.watch_token = page.get("watch_token", "")
+        if is_first and self._reading.on_watch_token:
+            self._reading.on_watch_token(self.watch_token)
         if "fingerprint" in page:
             self.fingerprints.append(page["fingerprint"])
         return entries
@@ -130,34 +151,24 @@ class Pages:
     async def _renew(self) -> None:
         await self._transport.hint(self._request("snapshot=true&count_only=true&limit=1"))
 
-    async def _read_page(self) -> tuple[Any, list[Entry]]:
+    async def _read_page(self) -> Any:
         limit = min(self._page, self._left)
         if not self._reading.snapshot:
-            return await self._read(self._request(f"limit={limit}"))
+            return await self._transport.read(self._request(f"limit={limit}"))
         may_be_only_page = limit == self._left and not self._cursor
-        if may_be_only_page and not self._reading.watch_token:
-            # One page is consistent by itself, but large values and the queues of locks can cut it short.
-            page, entries = await self._read(self._request(f"limit={limit}"))
-            if len(entries) == limit or page["next_cursor"] is None:
-                return page, entries
-        elif may_be_only_page:
-            page, entries = await self._read_from_snapshot(limit, ["last-page"])
-            # A full page has no cursor then, so one with the queue of a lock must be read again.
-            if len(entries) == limit or len(page["entries"]) < limit:
-                return page, entries
-        return await self._read_from_snapshot(limit, [] if self._reading.watch_token else ["no-watch-token"])
-
-    async def _read_from_snapshot(self, limit: float, preferences: list[str]) -> tuple[Any, list[Entry]]:
+        wants_token = self._reading.watch_token or self._reading.on_watch_token
+        if may_be_only_page and not wants_token:
+            # One page is consistent by itself, but large values can cut it short.
+            page = await self._transport.read(self._request(f"limit={limit}"))
+            if len(page["entries"]) == limit or page["next_cursor"] is None:
+                return page
         request = self._request(f"snapshot=true&limit={limit}")
         request.opens_snapshot = not self._cursor
-        if preferences:
-            request.headers["Prefer"] = ", ".join(preferences)
-        return await self._read(request)
-
-    async def _read(self, request: Request) -> tuple[Any, list[Entry]]:
-        page = await self._transport.read(request)
-        entries = map(read_entry, page["entries"])
-        return page, [entry for entry in entries if not entry.key.endswith(QUEUE_SUFFIX)]
+        if not wants_token:
+            request.headers["Prefer"] = "no-watch-token"
+        elif may_be_only_page:
+            request.headers["Prefer"] = "last-page"
+        return await self._transport.read(request)
 
     def _request(self, query: str) -> Request:
         # The cursor contains a key, which may be too long for a URL.
@@ -165,6 +176,18 @@ class Pages:
         is_follow_up = self._reading.is_follow_up or self._snapshot is not None
         target = with_consistency(self._target + query, self._reading.consistency)
         return Request("GET", target, headers=headers, is_follow_up=is_follow_up)
+
+
+async def read_page(
+    transport: Transport, path: str, options: PageOptions, cursor: str | None, consistency: Consistency
+) -> Page:
+    query = query_of({**resolve(options, PageOptions.__annotations__), "both_ways": True})
+    request = Request("GET", with_consistency(f"{path}/range?{query}", consistency))
+    if cursor:
+        # It may come from a stranger, who must not end the header. A real one has nothing to escape.
+        request.headers["KV-Cursor"] = quote(cursor, safe="")
+    page = await transport.read(request)
+    return Page(list(map(read_entry, page["entries"])), page["next_cursor"], page.get("previous_cursor"))
 
 
 async def free_snapshot(transport: Transport, snapshot: str) -> None:

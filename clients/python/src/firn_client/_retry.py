@@ -70,6 +70,8 @@ class Route:
         self.groupless_until = 0.0
         # Whether the reply to the last group has asked for IDs.
         self.welcomes_group_ids = False
+        # Whether the value of the last get was too large for a group.
+        self.last_get_was_large = False
         # When a call last got a result, or an error that is final.
         self.answered_at = 0.0
 

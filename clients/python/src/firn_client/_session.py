@@ -9,7 +9,6 @@ from ._fork import Process, this_process
 from ._gevent import Hub, has_hub_per_thread
 from ._group import Groups
 from ._io import BlockingIo, Io
-from ._lock_lines import Lines
 from ._pool import Pool
 from ._retry import Route
 from ._settings import Address
@@ -28,7 +27,9 @@ class Session:
         self.groups = Groups(self.dispatcher, wire, self.workers)
         self.has_groups = not (isinstance(io, BlockingIo) and has_hub_per_thread())
         self.turns = Turns()
-        self.lock_lines = Lines(io)
+        self.lock_turns = Turns()
+        # The path and the key of the last lock that was found taken.
+        self.busy_lock: tuple[str, bytes] | None = None
         self._guards = [io.at_loop_end(pool.close_all) for pool in wire.pools]
 
 

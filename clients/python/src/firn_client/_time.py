@@ -17,6 +17,11 @@ class Stopwatch:
     def elapsed(self) -> float:
         return max(time.monotonic() - self.started_at, time.time() - self._wall)
 
+    def postpone(self, seconds: float) -> None:
+        """Moves the start."""
+        self.started_at += seconds
+        self._wall += seconds
+
 
 def pause_after(failing_for: float) -> float:
     return backoff(failing_for, random.random())

@@ -12,11 +12,12 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
-from ._errors import ConditionFailed, FirnError
+from ._batch import Batch, BatchResults
+from ._errors import FirnError
 from ._http import Request
 from ._range import free_snapshot
 from ._time import Backoff
-from ._transaction import AsyncTransaction
+from ._transaction import AsyncTransaction, Run
 from ._transport import Transport
 from ._turns import Ticket
 
@@ -27,25 +28,14 @@ _ID_BYTES = 8
 _RUNS_PER_TICKET = 4
 _RESERVING_AGE_MS = 100
 _RESERVATION_MARGIN_MS = 250
-# A lock could expire while its commit waits for a transaction.
-_NO_WAIT = {"KV-Max-Wait": "0"}
 _NEEDS_SNAPSHOT = {"condition_failed", "limit_exceeded", "body_too_large"}
 
 
 class Runs(Generic[T]):
-    """With `is_traced`, each read and each commit is a span."""
-
-    def __init__(
-        self,
-        transport: Transport,
-        path: str,
-        function: Callable[[AsyncTransaction], Awaitable[T]],
-        is_traced: bool = False,
-    ) -> None:
+    def __init__(self, transport: Transport, path: str, function: Callable[[AsyncTransaction], Awaitable[T]]) -> None:
         self._transport = transport
         self._path = path
         self._function = function
-        self._is_traced = is_traced
         self._turns = transport.sessions.current().turns
         self._time_left = Backoff(transport.io, transport.timeout).time_left
         self._id = os.urandom(_ID_BYTES).hex()
@@ -54,59 +44,59 @@ class Runs(Generic[T]):
         self._started_at = 0.0
         self._ticket: Ticket | None = None
         self._spare_runs = 0
-        self._snapshot = ""
+        # At most one, for the next run, by the path of its namespace.
+        self._snapshots: dict[str, str] = {}
         self._has_had_snapshot = False
         self._failure: Exception | None = None
 
-    async def finish(self, takes_turns: bool = True) -> T:
+    async def finish(self) -> tuple[T, BatchResults]:
+        done = None
         try:
-            while not await self._settle(await self._run(takes_turns), takes_turns):
-                pass
+            while done is None:
+                done = await self._settle(await self._run())
         finally:
             self._replace_ticket(None)
         if self._failure is not None:
             raise self._failure
-        return self._result
+        return self._result, done
 
-    async def _run(self, takes_turns: bool) -> AsyncTransaction:
-        is_follow_up = self._count > 0 or not takes_turns
-        run = AsyncTransaction(self._transport, self._path, self._snapshot, is_follow_up, self._is_traced)
+    async def _run(self) -> Run:
+        run = Run(self._transport, self._path, self._snapshots, is_follow_up=self._count > 0)
+        self._snapshots = {}
         self._count += 1
         self._started_at = time.monotonic()
         self._failure = None
         try:
-            self._result = await self._function(run)
-            if _is_lazy(self._result) and run._is_unused():
+            self._result = await self._function(AsyncTransaction(run, self._path))
+            if not run.namespaces and _is_lazy(self._result):
                 raise TypeError("the function returned a generator or a coroutine, and has not run: return a result")
         except Exception as error:
             self._failure = error
-            run._writes.clear()
+            run.writes = Batch()
         finally:
-            run._has_ended = True
-            if self._snapshot:
-                await free_snapshot(self._transport, self._snapshot)
-                self._snapshot = ""
+            run.has_ended = True
+            for snapshot in run.snapshots.values():
+                await free_snapshot(self._transport, snapshot)
         return run
 
-    async def _settle(self, run: AsyncTransaction, takes_turns: bool) -> bool:
-        """Returns whether the run stands. Otherwise prepares the next."""
-        if run._void:
+    async def _settle(self, run: Run) -> BatchResults | None:
+        """Returns the results if the run stands. Otherwise prepares the next."""
+        if run.void:
             if not self._time_left():
-                raise run._void
+                raise run.void
             await self._pause()
-            await self._open_snapshot()
-            return False
-        ticket = run._ticket() if takes_turns and run._writes else None
+            await self._open_snapshot({*run.snapshots, *run.read_paths})
+            return None
+        ticket = run.ticket() if run.has_writes() else None
         if ticket and not self._ticket and self._time_left() and self._turns.would_disturb(ticket):
             await self._queue(ticket, pauses=False)
-            return False
+            return None
         try:
-            await run._commit(self._time_left, self._claim() if ticket else _NO_WAIT)
-            return True
+            return await run.commit(self._claim() if ticket else {})
         except FirnError as error:
-            if not run._writes and error.code in _NEEDS_SNAPSHOT and await self._open_snapshot():
-                return False
-            if not isinstance(error, ConditionFailed):
+            if not ticket and error.code in _NEEDS_SNAPSHOT and await self._open_snapshot(set(run.read_paths)):
+                return None
+            if not run.is_conflict(error):
                 raise
             if not self._time_left():
                 error._prefix(f"the transaction timed out after {self._count} runs, in a conflict over")
@@ -117,7 +107,7 @@ class Runs(Generic[T]):
             await self._queue(ticket, pauses=True)
         else:
             await self._pause()
-        return False
+        return None
 
     def _claim(self) -> dict[str, str]:
         """Only a run that would be repeated at once reserves its keys."""
@@ -128,16 +118,18 @@ class Runs(Generic[T]):
             reserve_ms = 2 * int((now - self._started_at) * 1000) + _RESERVATION_MARGIN_MS
         return {"KV-Transaction": f"{self._id},{age_ms},{reserve_ms}"}
 
-    async def _open_snapshot(self) -> bool:
+    async def _open_snapshot(self, paths: set[str]) -> bool:
+        """A snapshot has one namespace, so a run that has read several gets none."""
         # The first one is granted after the timeout too, so that a slow function finishes.
-        if self._has_had_snapshot and not self._time_left():
+        if len(paths) != 1 or (self._has_had_snapshot and not self._time_left()):
             return False
-        request = Request("POST", f"{self._path}/snapshots", opens_snapshot=True)
+        [path] = paths
+        request = Request("POST", f"{path}/snapshots", opens_snapshot=True)
         try:
             reply = await self._transport.for_one_round().read(request)
         except FirnError:
             return False
-        self._snapshot = reply["snapshot"]
+        self._snapshots = {path: reply["snapshot"]}
         self._has_had_snapshot = True
         self._replace_ticket(None)
         return True

@@ -4,7 +4,7 @@ import copy
 import math
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, Self
 
 from ._call import Call, Limits
@@ -27,12 +27,6 @@ _RENEWAL_SILENCE_SHARE = 1 / 20
 _HINT_LIMITS = Limits(timeout=1.0, silence_limit=math.inf, most_attempts=1)
 
 
-@dataclass
-class _LastGet:
-    # Whether its value was too large for a group.
-    was_large: bool = False
-
-
 class Transport:
     def __init__(self, addresses: str | Sequence[str], settings: Settings, io: type[Io]) -> None:
         check_options(settings, Settings.__annotations__)
@@ -48,7 +42,6 @@ class Transport:
         self.sessions = Sessions(self.io, self.addresses, tls, connections, self.route, self.headers)
         # A timeout that the caller has chosen includes all waiting.
         self.limits = Limits(timeout, _silence_limit(timeout), is_patient="timeout" not in settings)
-        self.last_get = _LastGet()
 
     @property
     def timeout(self) -> float:
@@ -61,14 +54,16 @@ class Transport:
         seconds = _checked_timeout(timeout)
         # Calls share a group only if their silence limits are equal, so there must be few of those.
         steps = _silence_limit(seconds) // _SHORTEST_SILENCE_LIMIT
-        transport = self._with(Limits(seconds, steps * _SHORTEST_SILENCE_LIMIT))
-        transport.last_get = self.last_get
-        return transport
+        return self._with(Limits(seconds, steps * _SHORTEST_SILENCE_LIMIT))
 
     def for_renewal(self, ttl: float, timeout: float) -> Self:
         """A transport that waits for no other call, and leaves a silent node before a lock expires."""
         silence_limit = min(ttl * _RENEWAL_SILENCE_SHARE, self.limits.silence_limit)
         return self._with(Limits(timeout, max(_SHORTEST_SILENCE_LIMIT, silence_limit), is_renewal=True))
+
+    def for_wait(self, wait: float, since: float) -> Self:
+        """A transport for a put that the server holds for up to `wait`. Its caller has been waiting `since` then."""
+        return self._with(Limits(self.timeout + wait, self.limits.silence_limit + wait, waiting_since=since))
 
     def for_one_round(self) -> Self:
         """A transport whose calls try each address once."""
@@ -92,7 +87,6 @@ class Transport:
     def _with(self, limits: Limits) -> Self:
         transport = copy.copy(self)
         transport.limits = limits
-        transport.last_get = _LastGet()
         return transport
 
 

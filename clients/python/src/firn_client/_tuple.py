@@ -53,6 +53,14 @@ def pack(elements: tuple[object, ...]) -> bytes:
     return bytes(packed)
 
 
+def pack_partial(elements: tuple[object, ...]) -> bytes:
+    """A prefix whose last text or bytes may go on: that of `("users", "Al")` selects `("users", "Alice")`."""
+    packed = pack(elements)
+    if not elements or not isinstance(elements[-1], str | bytes | bytearray | memoryview):
+        raise ValueError("the last element of a partial tuple must be str or bytes")
+    return packed.removesuffix(_END)
+
+
 def unpack(packed: bytes | bytearray | memoryview) -> tuple[Any, ...]:
     """Decodes a tuple. Raises `ValueError` if the bytes are not one."""
     if not isinstance(packed, bytes | bytearray | memoryview):

@@ -1,16 +1,17 @@
-"""Lets a client's transactions that have lost a conflict take turns, so that none starves.
+"""Lets a client's transactions that have lost a conflict take turns, so that none starves. Locks use the same queue.
 
-This only orders runs: the server decides each commit. A ticket waits only for earlier ones, so there is no deadlock.
+This only orders requests: the server decides each write. A ticket waits only for earlier ones, so there is no deadlock.
 """
 
 import itertools
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from ._bounds import Bounds, contains
-from ._io import Signal
+from ._io import Io, Signal
 
 
 @dataclass(eq=False)
@@ -46,6 +47,17 @@ class Turns:
         self._groups: dict[_Group, dict[Ticket, None]] = {}
         self._numbers = itertools.count()
         self._mutex = threading.Lock()
+
+    @asynccontextmanager
+    async def turn(self, path: str, key: bytes, io: Io, timeout: float) -> AsyncIterator[bool]:
+        """Waits for the earlier turns at a key, up to the timeout. Yields whether there were any."""
+        ticket = Ticket(path, {key}, [], {key}, io.signal())
+        earlier = self.join(ticket)
+        try:
+            await self.wait(ticket, earlier, timeout)
+            yield earlier is not None
+        finally:
+            self.leave(ticket)
 
     def would_disturb(self, ticket: Ticket) -> bool:
         with self._mutex:

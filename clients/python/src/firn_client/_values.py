@@ -2,7 +2,7 @@
 
 import binascii
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import Any
@@ -22,6 +22,7 @@ Value = str | bytes | bytearray | memoryview | Json
 # A number is in seconds.
 Duration = float | timedelta
 
+_KEY_TYPES = (str, bytes, bytearray, memoryview, tuple, Json)
 _REDIS_JSON_TYPE = "ReJSON-RL"
 _set_field = object.__setattr__
 
@@ -86,6 +87,15 @@ def key_bytes(key: Key) -> bytes:
     if isinstance(key, bytearray | memoryview | Json):
         return value_bytes(key)
     raise TypeError(f"a key must be str, bytes or a tuple, not {type(key).__name__}: {_advice_for_key(key)}")
+
+
+def listed_keys(keys: Iterable[Key]) -> list[bytes]:
+    """The argument of `multi_get`. One key is iterable too, and must not pass for several."""
+    if isinstance(keys, str | bytes | bytearray | memoryview):
+        raise TypeError("multi_get takes a list of keys: for one key, use get")
+    if isinstance(keys, tuple) and not all(isinstance(key, _KEY_TYPES) for key in keys):
+        raise TypeError("multi_get takes a list of keys: for one tuple key, write [key], or use get")
+    return [key_bytes(key) for key in keys]
 
 
 def value_bytes(value: Value) -> bytes:

@@ -13,7 +13,6 @@ from ._fork import this_process
 from ._gevent import Hub
 from ._http import Connection, Request, Timer
 from ._io import BlockingIo
-from ._queue_key import is_queue_key
 from ._policy import Policy, Start
 from ._retry import Attempt, Failure, Retries
 from ._transport import Transport
@@ -58,12 +57,9 @@ class Event:
 def event_of(line: dict[str, Any]) -> Event | None:
     if line.get("op") not in _OPS:
         return None
-    key = read_member(line, "key")
-    if key and is_queue_key(key):
-        return None
     members = {
         "op": line["op"],
-        "key": key or read_member(line, "start") or b"",
+        "key": read_member(line, "key") or read_member(line, "start") or b"",
         "value": read_member(line, "value"),
         "end": None if line["op"] == "put" else read_member(line, "to"),
         "type": read_type(line),
@@ -135,11 +131,6 @@ class AsyncWatch:
     async def _begin(self) -> Self:
         await self._advance(has_begun=False)
         return self
-
-    def _stop(self) -> None:
-        """Closes a watch that is read with `_advance`, and ends that call."""
-        self._is_closed = True
-        self._disconnect()
 
     def _leave_parent(self) -> None:
         """In a forked child, drops the parent's connection and task. The next read then resumes at the token."""
