@@ -3,10 +3,13 @@
 burst     Each client starts all its increments at once, and the leader is killed. Each must be applied once.
 registry  The registries of examples/ must list the living, and only the holder of the election may publish.
 locks     Twenty workers of each client take one lock in a loop, and the leader is killed. All must get similar shares.
+orders    examples/orders.py must count and consume each order once, through a failover, and a move to a second shard.
 """
 
 import argparse
 import collections
+import importlib
+import itertools
 import json
 import os
 import signal
@@ -16,6 +19,7 @@ import sys
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -78,6 +82,9 @@ LOCKERS = {
     "node": ["node", "--input-type=module", "-e", NODE_WORKERS],
 }
 REGISTRIES = {"python": [sys.executable, "registry.py"], "node": ["node", "registry.mts"]}
+TENANTS = ["a", "b", "c", "d"]
+# How many further orders must be consumed before and after each fault.
+ORDERS_PER_STAGE = 100
 
 cleanup = ExitStack()
 control = httpx.Client(trust_env=False, timeout=2)
@@ -305,8 +312,94 @@ def registry():
         service.check_history(forced=freezes + 2)
 
 
+class Shop:
+    """examples/orders.py with two workers, and a thread for each tenant. Each order has a customer of its own."""
+
+    def __init__(self):
+        sys.path.append(str(PROJECTS / "python"))
+        self.app = importlib.import_module("orders")
+        self.is_closing = False
+        threads = cleanup.enter_context(ThreadPoolExecutor(len(TENANTS)))
+        cleanup.callback(self.close)
+        self.producers = [threads.submit(self.produce, tenant) for tenant in TENANTS]
+        self.start_workers()
+
+    def close(self):
+        self.is_closing = True
+
+    def start_workers(self):
+        command = [sys.executable, "orders.py", ",".join(node.http for node in nodes)]
+        self.workers = [spawn(command, cwd=PROJECTS / "python") for _ in range(2)]
+
+    def produce(self, tenant):
+        placed = []
+        for number in itertools.count():
+            if self.is_closing:
+                return placed
+            order = self.app.Order(tenant, f"{number:06}", f"customer {number:06}", cents=1)
+            assert self.app.place(db, order)
+            placed.append(order)
+
+    def number_at(self, name):
+        return self.app.number_in(db.get((name,)))
+
+    def require_progress(self, when):
+        def has_consumed_them():
+            assert not any(producer.done() and producer.result() for producer in self.producers)
+            return self.number_at("position") >= goal
+
+        goal = self.number_at("last event") + ORDERS_PER_STAGE
+        until(f"orders {when}", has_consumed_them)
+        print(f"{when}: {goal} orders consumed", flush=True)
+
+    def check(self):
+        self.close()
+        placed = [producer.result() for producer in self.producers]
+        total = sum(map(len, placed))
+        until("the last order", lambda: self.number_at("position") >= total)
+        assert [entry.key_tuple()[1] for entry in db.range(prefix=("outbox",))] == list(range(1, total + 1))
+        for tenant, expected in zip(TENANTS, placed, strict=True):
+            assert self.app.count(db, tenant) == len(expected)
+            spent = [(entry.key_tuple()[2], int(entry.value)) for entry in db.range(prefix=("spent", tenant))]
+            assert spent == [(order.customer, order.cents) for order in expected]
+            assert self.list_all(tenant) == expected
+        print(f"{total} orders were counted and consumed once")
+
+    def list_all(self, tenant):
+        pages = [self.app.search(db, tenant, "", ORDERS_PER_STAGE)]
+        while cursor := pages[-1].next_cursor:
+            pages.append(self.app.search(db, tenant, "", ORDERS_PER_STAGE, cursor))
+        return [order for page in pages for order in page.orders]
+
+
+def shards(*arguments):
+    command = [args.binary, "shards", *arguments, "--server", ",".join(node.http for node in nodes)]
+    subprocess.run(command, stdout=log, stderr=log, check=True)
+
+
+def orders():
+    shop = Shop()
+    shop.require_progress("at the start")
+    victim = leader()
+    victim.kill()
+    shop.require_progress("after a failover")
+    victim.start()
+    for worker in shop.workers:
+        worker.kill()
+    shop.start_workers()
+    shop.require_progress("after the workers were killed")
+    shards("enable", "--yes")
+    shards("add", Node("--init-cluster").http)
+    # This takes the outbox, the position and the lock away from the orders and the counters.
+    shards("move", "--start", '("outbox",)', "--key-encoding", "tuple", "--to", "1", "--wait")
+    shop.require_progress("after a move")
+    leader().kill()
+    shop.require_progress("after a failover of the first shard")
+    shop.check()
+
+
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-parser.add_argument("test", choices=["burst", "registry", "locks"])
+parser.add_argument("test", choices=["burst", "registry", "locks", "orders"])
 parser.add_argument("binary")
 parser.add_argument("--addresses", nargs="*", help="free ones, for the servers")
 parser.add_argument("--calls", type=int, default=10_000, help="burst: the number of increments")
@@ -323,7 +416,7 @@ with cleanup:
         nodes = [Node("--init-cluster")]
         nodes += [Node("--join", nodes[0].http) for _ in range(2)]
         db = cleanup.enter_context(Client([node.http for node in nodes], timeout=120))
-        {"burst": burst, "registry": registry, "locks": locks}[args.test]()
+        {"burst": burst, "registry": registry, "locks": locks, "orders": orders}[args.test]()
     except Exception:
         print(*(directory / "log").read_text().splitlines()[-20:], sep="\n")
         raise

@@ -10,7 +10,8 @@ use firn_testkit::process::{Server, TestDir, child};
 
 use crate::clients::packages::Projects;
 
-const PAGES: [&str; 4] = [
+const PAGES: [&str; 5] = [
+    "docs/guides/application.md",
     "docs/guides/clients.md",
     "docs/guides/lock.md",
     "docs/guides/tuple-keys.md",
@@ -38,6 +39,9 @@ fn the_programs_print_what_their_pages_show() {
         let mut node = projects.node();
         node.args(["--input-type=module", "--eval"]);
         for (language, mut program) in [("python", python), ("ts", node)] {
+            if text_in(language).is_empty() {
+                continue;
+            }
             let test_dir = TestDir::new();
             let server = Server::start(&test_dir.path("d"), &[]);
             program.arg(text_in(language).replace("127.0.0.1:8080", &server.address));

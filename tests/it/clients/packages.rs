@@ -16,8 +16,8 @@ use crate::cluster::failover::run_alone;
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/packages");
 const PASSWORD: &str = "a long p\u{e4}ssword";
-/// One for HTTP and one for peers, on each of three nodes.
-const CLUSTER_ADDRESSES: usize = 6;
+/// One for HTTP and one for peers, on each of three nodes and on that of a second shard.
+const CLUSTER_ADDRESSES: usize = 8;
 
 /// The two projects. All tests share them.
 pub(crate) struct Projects(PathBuf);
@@ -256,10 +256,16 @@ fn typescript_conveniences() {
 
 #[test]
 #[ignore = "needs Python and npm: cargo xtask test"]
-fn python_order_book() {
+fn python_transactions() {
+    run_tests(Projects::install().python(), "test_transactions.py");
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn python_examples() {
     let mut pytest = Projects::install().python();
     pytest.args(["-m", "pytest", "-q", "-p", "no:cacheprovider"]);
-    run_with_binary(pytest.arg("test_order_book.py"));
+    run_with_binary(pytest.args(["test_order_book.py", "test_orders.py"]));
 }
 
 #[test]
@@ -285,4 +291,10 @@ fn faults_leave_the_registries_right() {
 #[ignore = "needs Python and npm: cargo xtask test"]
 fn faults_leave_a_lock_fair() {
     run_faults("locks", &[]);
+}
+
+#[test]
+#[ignore = "needs Python and npm: cargo xtask test"]
+fn faults_leave_each_order_counted_and_consumed_once() {
+    run_faults("orders", &[]);
 }
