@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use firn_api::cursor::{self, Query};
+use firn_api::cursor::{self, Query, Side};
 use firn_api::text::{self, Enc};
 use firn_api::{duration, size};
 use firn_engine::{Db, Options, WriteBatch, WriteOptions};
@@ -40,9 +40,10 @@ pub fn text(data: &[u8]) {
         end: None,
         reverse: data.len() % 2 == 1,
     };
+    let key = [b"a", data].concat();
     assert_eq!(
-        cursor::decode(&query, &cursor::encode(&query, data)),
-        Ok(data.to_vec())
+        cursor::decode(&query, &cursor::encode(&query, Side::After, &key)),
+        Ok((Side::After, key))
     );
     let Ok(text) = std::str::from_utf8(data) else {
         return;
@@ -52,10 +53,10 @@ pub fn text(data: &[u8]) {
         text::base64url_decode(text),
         text::base64_decode(text),
     );
-    if let Ok(key) = cursor::decode(&query, text) {
+    if let Ok((side, key)) = cursor::decode(&query, text) {
         assert_eq!(
-            cursor::decode(&query, &cursor::encode(&query, &key)),
-            Ok(key)
+            cursor::decode(&query, &cursor::encode(&query, side, &key)),
+            Ok((side, key))
         );
     }
     if let Ok(read) = duration::parse(text) {

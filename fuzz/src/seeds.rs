@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use firn_api::cursor::{self, Query};
+use firn_api::cursor::{self, Query, Side};
 use firn_backup::base::{Base, File, FileId as BackupFileId};
 use firn_backup::log::SegmentBuilder;
 use firn_backup::repository::ChunkId;
@@ -841,7 +841,10 @@ fn texts() -> Vec<Seed> {
     };
     vec![
         ("percent", b"a%2Fb%00+c".to_vec()),
-        ("cursor", cursor::encode(&query, b"key").into_bytes()),
+        (
+            "cursor",
+            cursor::encode(&query, Side::After, b"key").into_bytes(),
+        ),
         ("duration", b"1h30m".to_vec()),
         ("size", b"512MiB".to_vec()),
         ("base64", b"AAECAw==".to_vec()),

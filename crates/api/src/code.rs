@@ -211,6 +211,9 @@ codes! {
     IdempotencyKeyReused "idempotency_key_reused" 422 "ERR" InvalidArgument 2
         "The idempotency key belongs to a different request",
         "Use a new idempotency key for each write, and repeat a request unchanged. Nothing was written.";
+    LockBusy "lock_busy" 409 "ERR" FailedPrecondition 1
+        "A put has waited for its key to be free, in vain",
+        "Nothing was written. Send it again to wait longer. It may keep its idempotency key.";
 }
 
 impl Code {

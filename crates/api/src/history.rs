@@ -79,16 +79,25 @@ pub struct SampleBody {
 pub struct SlowRequestBody {
     /// Completion time in Unix milliseconds.
     pub at_ms: u64,
-    /// The protocol: `http`, `grpc`.
+    /// The protocol: `http`, `grpc`, `resp`.
     pub proto: String,
     /// The operation, as named in the metrics.
     pub op: String,
     /// `ok`, or the code of the error.
     pub code: String,
-    /// The path.
+    /// The path. Empty for a Redis command.
     pub path: String,
     /// Processing time on the server, in milliseconds.
     pub took_ms: u64,
+    /// The user who sent it.
+    #[serde(default)]
+    pub user: String,
+    /// The client's address.
+    #[serde(default)]
+    pub address: String,
+    /// The operation with its namespace and its key or bounds, or the words of a Redis command.
+    #[serde(default)]
+    pub request: String,
 }
 
 /// A server event.

@@ -28,6 +28,8 @@ pub const KV_DURABILITY: &str = "kv-durability";
 pub const KV_CONSISTENCY: &str = "kv-consistency";
 /// Reply header: when the entry expires, in Unix seconds with up to three decimals.
 pub const KV_EXPIRES_AT: &str = "kv-expires-at";
+/// Response header: for how many milliseconds a put has waited for its key, at least.
+pub const KV_WAITED: &str = "kv-waited";
 /// Reply header of writes: the version (sequence number) of the write.
 pub const KV_VERSION: &str = "kv-version";
 /// Request header: a cursor that is too long for the query string.

@@ -34,3 +34,4 @@ pub mod shards;
 pub mod size;
 pub mod status;
 pub mod text;
+pub mod top;

@@ -23,6 +23,8 @@ pub struct Limits {
     pub inflight_bytes: u64,
     /// Maximum number of open watches. Default 1,000.
     pub watches: u64,
+    /// Maximum number of puts that wait for their keys to be free. Default 5,000.
+    pub waiters: u64,
     /// Maximum requests per second per client. Default 0, which means unlimited.
     pub rate: u64,
     /// Maximum burst of requests per client. Default 0, which means the value of `rate`.
@@ -66,6 +68,7 @@ impl Default for Limits {
             page_bytes: 16 << 20,
             inflight_bytes: 256 << 20,
             watches: 1_000,
+            waiters: 5_000,
             rate: 0,
             rate_burst: 0,
             rate_clients: 65_536,

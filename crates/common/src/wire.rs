@@ -86,6 +86,16 @@ macro_rules! wire_enum {
     };
 }
 
+impl<T: Wire> Wire for Box<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        T::put(self, out);
+    }
+
+    fn get(r: &mut Reader<'_>) -> Option<Self> {
+        T::get(r).map(Self::new)
+    }
+}
+
 /// Implements [`Wire`] by converting from and to a varint.
 macro_rules! varint {
     ($type:ty, $to:expr, $from:expr) => {

@@ -952,12 +952,24 @@ impl Db {
     }
 
     /// Retains the WAL from version `from` regardless of age, up to `max_bytes`, unless the disk is full. `others`
-    /// replaces [`Options::changefeed_bytes`] as the retention for other readers. Each call overrides the previous one.
+    /// limits [`Options::changefeed_bytes`], the retention for other readers. Each call overrides the previous one.
     /// Errors: as for [`Db::watch`].
     #[doc(hidden)]
     pub fn keep_log(&self, from: SeqNo, (max_bytes, others): (u64, u64)) -> Result<()> {
         self.core().check_open()?;
         self.core().keep_log(from, (max_bytes, others))
+    }
+
+    /// Retains fewer changes than the options allow, from the next flush on. Each call overrides the previous one.
+    #[doc(hidden)]
+    pub fn limit_changefeed(&self, limit: crate::feed::FeedLimit) {
+        *self.core().feed.limit.lock() = Some(limit);
+    }
+
+    /// The limit of [`Db::limit_changefeed`], or else that of the options.
+    #[doc(hidden)]
+    pub fn changefeed_limit(&self) -> crate::feed::FeedLimit {
+        self.core().feed_limit()
     }
 
     /// With an external log, calls `hook` on a background thread before each flush. Until it returns, a restart would

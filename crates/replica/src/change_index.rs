@@ -10,8 +10,8 @@
 //!   damage is forgotten, and a watch that needs it is told that its version is too old.
 //! * A frame ends where the memtables are rotated, so the saved frames end exactly where a start replays the log.
 //! * No failure of the index fails a write, a flush or a start. The lock of the frames is never held during I/O.
-//! * The frames cover `changefeed_bytes` and at most one frame more. They hold back a purge only while the log is
-//!   within its budget (see `log_retention`).
+//! * The frames cover `changefeed_bytes` and at most one frame more. They hold back a purge within the limits of
+//!   `log_retention`.
 //!
 //! # After a crash
 //!
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use firn_engine::feed::Committed;
+use firn_engine::feed::{Committed, FeedLimit};
 use firn_engine::state_machine::apply::EntryWriter;
 use firn_engine::{Options, SeqNo};
 use firn_io::fs::Fs;
@@ -170,7 +170,6 @@ pub(crate) struct ChangeIndex {
     files: Files,
     path: PathBuf,
     limit_bytes: u64,
-    max_age: Duration,
     /// Locked while files are written or removed.
     directory: Mutex<Directory>,
     frames: Mutex<Frames>,
@@ -193,7 +192,6 @@ impl ChangeIndex {
             },
             path: data_dir.change_index_dir(),
             limit_bytes: options.changefeed_bytes,
-            max_age: options.changefeed_age,
             directory: Mutex::new(Directory::Missing),
             frames: Mutex::default(),
         };
@@ -330,14 +328,16 @@ impl ChangeIndex {
         Ok(())
     }
 
-    /// Forgets the frames that are too old at the cluster time `now_ms`, or whose entries are purged. Does not block.
-    pub(crate) fn trim(&self, now_ms: u64) -> Trimmed {
+    /// Forgets the frames that exceed `limit` at the cluster time `now_ms`, or whose entries are purged. Does not
+    /// block.
+    pub(crate) fn trim(&self, now_ms: u64, limit: FeedLimit) -> Trimmed {
         let purged = self.purged_index();
         let mut frames = self.frames.lock();
         frames.forget_while(&|summary| {
             let age = Duration::from_millis(now_ms.saturating_sub(summary.time_ms));
-            age > self.max_age || Some(summary.first_index) <= purged
+            age > limit.age || Some(summary.first_index) <= purged
         });
+        frames.limit_to(limit.bytes);
         Trimmed {
             first_index: frames.ended.front().map(|it| it.summary.first_index),
             has_unused_files: std::mem::take(&mut frames.has_unused_files),

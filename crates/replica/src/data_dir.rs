@@ -67,11 +67,16 @@ pub(crate) const READY: &str = "ready";
 /// Where the log of an adopted database is moved before it is removed.
 pub(crate) const RETIRED_WAL_DIR: &str = "wal.gone";
 /// Files that a node overwrites, also with `.tmp` appended, and their magic numbers.
-const OVERWRITTEN: [(&str, &[u8]); 3] = [
+const OVERWRITTEN: [(&str, &[u8]); 4] = [
     (HOME, MAGIC),
     ("PEERS", b"FIRNSEEN"),
     (clock_offset::FILE, clock_offset::MAGIC),
+    (WATCHED_FILE, WATCHED_MAGIC),
 ];
+/// The file in which a server notes when the store was last watched.
+pub const WATCHED_FILE: &str = "FIRN-WATCHED";
+/// The start of that file.
+pub const WATCHED_MAGIC: &[u8; 8] = b"FIRNWTCH";
 const MAGIC: &[u8; 8] = b"FIRNHOME";
 /// No HOME is longer.
 const MAX_BYTES: usize = 128;

@@ -99,6 +99,7 @@ pub mod version_gap;
 
 pub use crate::clock_offset::FILE as LAG_FILE;
 pub use crate::command::Write;
+pub use crate::data_dir::{WATCHED_FILE, WATCHED_MAGIC};
 pub use crate::error::{Error, Result};
 pub use crate::node::{
     DiskHealth, Leadership, Node, NodeEnv, NodeOptions, NodeStats, NodeThread, Timing,

@@ -7,8 +7,8 @@
 //! Fewer entries are purged then, and the next snapshot follows once the log has grown by that fraction again.
 //!
 //! A fixed number of entries is retained behind the snapshot, so that a follower that was briefly down does not need a
-//! snapshot. So are the entries from which watches may resume. If the log exceeds its budget, only as many are retained
-//! as fit in half of it.
+//! snapshot. If the log exceeds its budget, only as many are retained as fit in half of it. The entries from which
+//! watches may resume have a limit of their own, which may be far above the budget.
 //!
 //! Entries that a catching-up follower needs are retained in any case. Otherwise, under load, the entries after each
 //! snapshot would be purged before the follower had installed it, and it would receive snapshots forever. This
@@ -43,6 +43,10 @@ const HARD_LIMIT_FACTOR: u64 = 4;
 /// fraction.
 const IDLE_DIVISOR: u64 = 16;
 
+/// Beyond the budget, one entry is retained for watches for this many bytes of the engine's memory. The log's index
+/// takes 24 bytes for an entry, and so at most an eighth of that memory.
+pub(crate) const MEMORY_PER_WATCHED_ENTRY: u64 = 8 * 24;
+
 /// A follower's replication progress.
 #[derive(Debug, Default)]
 struct Progress {
@@ -59,6 +63,9 @@ pub(crate) struct LogRetention {
     kept_entries: Option<u64>,
     /// The first entry that watches may need.
     pub(crate) watched_from: Option<u64>,
+    /// The size and the number up to which those entries are retained although the log exceeds its budget.
+    pub(crate) watched_bytes: u64,
+    pub(crate) max_watched_entries: u64,
     /// The last entry that all other members are known to have. A leader goes by their progress instead.
     pub(crate) known_to_all: Option<u64>,
     /// The next snapshot is allowed once the log's count of appended bytes reaches this value.
@@ -83,6 +90,8 @@ impl LogRetention {
             bytes,
             kept_entries,
             watched_from: None,
+            watched_bytes: 0,
+            max_watched_entries: u64::MAX,
             known_to_all: None,
             next_snapshot_at: 0,
             followers: BTreeMap::new(),
@@ -130,11 +139,23 @@ impl LogRetention {
         let is_exceeded =
             log.used_bytes > self.bytes && log.appended_bytes >= self.next_snapshot_at;
         if is_exceeded {
-            self.next_snapshot_at = log
-                .appended_bytes
-                .saturating_add(self.bytes / MIN_GROWTH_DIVISOR);
+            // A log that is extended stays above its budget. It takes no more snapshots than one that is purged to half.
+            let divisor = if self.extension_bytes() > 0 {
+                2
+            } else {
+                MIN_GROWTH_DIVISOR
+            };
+            self.next_snapshot_at = log.appended_bytes.saturating_add(self.bytes / divisor);
         }
         is_exceeded
+    }
+
+    /// How much more than half of the budget may be retained for watches.
+    fn extension_bytes(&self) -> u64 {
+        match (self.kept_entries, self.watched_from) {
+            (None, Some(_)) => self.watched_bytes.saturating_sub(self.bytes / 2),
+            _ => 0,
+        }
     }
 
     /// Updates follower progress and returns the index after which progressing followers still need the log, or
@@ -172,7 +193,8 @@ impl LogRetention {
 
     /// Whether the log is so large that no follower holds back a purge.
     pub(crate) fn is_beyond_hard_limit(&self, log: &LogStats) -> bool {
-        log.used_bytes > self.bytes.saturating_mul(HARD_LIMIT_FACTOR)
+        let own_bytes = log.used_bytes.saturating_sub(self.extension_bytes());
+        own_bytes > self.bytes.saturating_mul(HARD_LIMIT_FACTOR)
     }
 
     /// Returns the last index to purge. `snapshot` is the last index that the snapshot covers, and followers need the
@@ -200,6 +222,12 @@ impl LogRetention {
         }
         if is_exceeded && let Some(beyond) = retention_boundary(self.bytes / 2, upto) {
             upto = upto.max(beyond.min(snapshot));
+        }
+        if let Some(first) = self.watched_from.filter(|_| self.extension_bytes() > 0) {
+            let by_count = snapshot.saturating_sub(self.max_watched_entries);
+            let watched = by_count.max(first.saturating_sub(1));
+            let by_size = retention_boundary(self.watched_bytes, watched);
+            upto = upto.min(watched.max(by_size.unwrap_or(0)));
         }
         if self.is_beyond_hard_limit(log) {
             upto
@@ -299,6 +327,38 @@ mod tests {
         };
         assert_eq!(upto(800), 99);
         assert_eq!(upto(801), 300);
+    }
+
+    #[test]
+    fn watches_extend_the_log_up_to_their_own_size_and_count() {
+        let mut retention = LogRetention::new(800, None);
+        retention.watched_from = Some(100);
+        // Each entry has one byte.
+        let boundary = |bytes: u64, _| 50_000_u64.checked_sub(bytes);
+        let log = LogStats {
+            used_bytes: 50_000,
+            appended_bytes: 50_000,
+            ..LogStats::default()
+        };
+        let upto =
+            |retention: &LogRetention| retention.purge_upto(&log, 50_000, u64::MAX, boundary);
+        assert_eq!(upto(&retention), 49_600);
+        assert!(retention.is_beyond_hard_limit(&log));
+        retention.watched_bytes = 30_000;
+        assert_eq!(upto(&retention), 20_000);
+        retention.watched_bytes = u64::MAX;
+        assert_eq!(upto(&retention), 99);
+        assert!(!retention.is_beyond_hard_limit(&log));
+        retention.max_watched_entries = 1_000;
+        assert_eq!(upto(&retention), 49_000);
+
+        assert!(retention.snapshot_due(&log));
+        let grown = |bytes: u64| LogStats {
+            appended_bytes: 50_000 + bytes,
+            ..log
+        };
+        assert!(!retention.snapshot_due(&grown(399)));
+        assert!(retention.snapshot_due(&grown(400)));
     }
 
     #[test]

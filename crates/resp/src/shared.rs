@@ -1,18 +1,18 @@
-//! State shared by all RESP connections: the service, clients, subscriptions, stats, the slow log, and the parameters
-//! of `CONFIG SET`.
+//! State shared by all RESP connections: the service, clients, subscriptions, stats, and the parameters of
+//! `CONFIG SET`.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use firn_io::rng::Entropy;
 use firn_service::Core;
-use firn_service::budget::{Charge, Table};
 use firn_service::message::{FAILOVER_CHANNEL, Message};
 use firn_service::redis::args::ArgBuffer;
 use firn_service::redis::context::{CallStats, max_bulk, max_request};
 use firn_service::redis::event::{Event, RedisEvent};
+use firn_service::traffic::slow_log::SlowLog;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
@@ -23,20 +23,12 @@ use crate::host::{Cluster, Telemetry};
 use crate::long_reads::LongReads;
 use crate::monitor::{Monitors, redact};
 use crate::notifications::Notifications;
-use crate::parse::Args;
 use crate::pause::Pause;
 use crate::relay::{Answers, Relay, wire};
 use crate::role::{Role, SentinelRole};
 use crate::settings::Settings;
 use crate::stats::{External, Stats};
 use crate::tracking::table::Trackers;
-
-/// Maximum number of arguments in a slow log entry, and maximum bytes of each.
-const SLOW_ARGS: usize = 32;
-const SLOW_ARG_BYTES: usize = 128;
-/// The memory of a slow log entry and of each of its arguments, besides their bytes.
-const SLOW_ENTRY_OVERHEAD_BYTES: usize = 320;
-const SLOW_ARG_OVERHEAD_BYTES: usize = 64;
 
 /// Parameters that `CONFIG SET` accepts but that have no effect here, with their initial values.
 pub(crate) const IGNORED_PARAMETERS: [(&str, &str); 4] = [
@@ -79,8 +71,6 @@ pub struct Shared {
     pub trackers: Trackers,
     /// The state of `CLIENT PAUSE`.
     pub pause: Pause,
-    /// The slow log.
-    pub slow_log: SlowLog,
     /// The source of random numbers.
     pub entropy: Arc<dyn Entropy>,
     /// Maximum size of an argument, in bytes.
@@ -198,7 +188,6 @@ impl Shared {
             monitors: Monitors::default(),
             trackers,
             pause: Pause::default(),
-            slow_log: SlowLog::default(),
             entropy,
             max_bulk,
             max_request,
@@ -242,6 +231,12 @@ impl Shared {
     /// The listener for data, which is this one or the one that it monitors.
     pub(crate) fn data(&self) -> &Self {
         self.sentinel().map_or(self, |sentinel| &sentinel.data)
+    }
+
+    /// The slow log, which all protocols share.
+    #[inline]
+    pub(crate) fn slow_log(&self) -> &SlowLog {
+        &self.core.store().traffic.slow_log
     }
 
     /// Allocates a client ID.
@@ -381,135 +376,5 @@ impl Shared {
                 }
             });
         }
-    }
-}
-
-/// A slow command.
-#[derive(Debug)]
-pub struct SlowCommand {
-    /// The sequential ID of the entry.
-    pub id: u64,
-    /// When the command ended, in Unix seconds.
-    pub at: u64,
-    /// The duration, in microseconds.
-    pub micros: u64,
-    /// The arguments, redacted and truncated.
-    pub args: Vec<Vec<u8>>,
-    /// The client's address.
-    pub address: String,
-    /// The connection name.
-    pub name: String,
-    _memory: Charge,
-}
-
-/// The most recent slow commands.
-#[derive(Debug)]
-pub struct SlowLog {
-    threshold: AtomicI64,
-    max_len: AtomicU64,
-    entries: Mutex<(u64, VecDeque<SlowCommand>)>,
-}
-
-impl Default for SlowLog {
-    fn default() -> Self {
-        Self {
-            threshold: AtomicI64::new(10_000),
-            max_len: AtomicU64::new(128),
-            entries: Mutex::default(),
-        }
-    }
-}
-
-impl SlowLog {
-    /// The duration in microseconds from which a command is logged.
-    #[inline]
-    pub fn threshold(&self) -> u64 {
-        // A negative threshold turns the log off.
-        u64::try_from(self.threshold.load(Ordering::Relaxed)).unwrap_or(u64::MAX)
-    }
-
-    /// The threshold as it was set, which may be negative.
-    pub fn raw_threshold(&self) -> i64 {
-        self.threshold.load(Ordering::Relaxed)
-    }
-
-    /// Sets the threshold, in microseconds.
-    pub fn set_threshold(&self, micros: i64) {
-        self.threshold.store(micros, Ordering::Relaxed);
-    }
-
-    /// The maximum number of entries.
-    pub fn max_len(&self) -> u64 {
-        self.max_len.load(Ordering::Relaxed)
-    }
-
-    /// Sets the maximum number of entries, capped at 100,000.
-    pub fn set_max_len(&self, len: u64) {
-        self.max_len.store(len.min(100_000), Ordering::Relaxed);
-        let mut entries = self.entries.lock();
-        while entries.1.len() as u64 > self.max_len() {
-            entries.1.pop_back();
-        }
-    }
-
-    /// Adds a command.
-    #[cold]
-    pub fn add(
-        &self,
-        shared: &Shared,
-        client: &Client,
-        args: Args<'_>,
-        has_failed: bool,
-        elapsed: Duration,
-    ) {
-        let shortened = |arg: &[u8]| match arg.get(..SLOW_ARG_BYTES) {
-            Some(head) if arg.len() > SLOW_ARG_BYTES => {
-                let more = format!("... ({} more bytes)", arg.len() - SLOW_ARG_BYTES);
-                [head, more.as_bytes()].concat()
-            }
-            _ => arg.to_vec(),
-        };
-        let mut shown = redact::client_args(args, has_failed);
-        let mut logged_args: Vec<_> = shown.by_ref().take(SLOW_ARGS).map(shortened).collect();
-        if shown.next().is_some() {
-            let more = args.len() - SLOW_ARGS + 1;
-            logged_args[SLOW_ARGS - 1] = format!("... ({more} more arguments)").into_bytes();
-        }
-        let name = client.name();
-        let arg_bytes: usize = logged_args
-            .iter()
-            .map(|arg| SLOW_ARG_OVERHEAD_BYTES + arg.len())
-            .sum();
-        let mut memory = shared.core.store().budget().charge(Table::SlowLog);
-        let mut entries = self.entries.lock();
-        while !memory.try_set(SLOW_ENTRY_OVERHEAD_BYTES + name.len() + arg_bytes) {
-            if entries.1.pop_back().is_none() {
-                return;
-            }
-        }
-        let id = entries.0;
-        entries.0 += 1;
-        entries.1.push_front(SlowCommand {
-            id,
-            at: shared.core.store().clock().unix_ms() / 1_000,
-            micros: u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX),
-            args: logged_args,
-            address: client.address.clone(),
-            name,
-            _memory: memory,
-        });
-        while entries.1.len() as u64 > self.max_len() {
-            entries.1.pop_back();
-        }
-    }
-
-    /// Calls `inspect` with the entries, newest first.
-    pub fn with<T>(&self, inspect: impl FnOnce(&VecDeque<SlowCommand>) -> T) -> T {
-        inspect(&self.entries.lock().1)
-    }
-
-    /// Removes all entries.
-    pub fn reset(&self) {
-        self.entries.lock().1.clear();
     }
 }

@@ -190,7 +190,7 @@ pub struct Config {
     /// `changefeed.bytes`
     pub changefeed_bytes: u64,
     /// `changefeed.age`
-    pub changefeed_age: Duration,
+    pub changefeed_age: Option<Duration>,
     /// `backup.*`
     pub backup: Backup,
     /// `restore.*`
@@ -294,8 +294,8 @@ impl Default for Config {
             resp_threads: AUTO,
             cluster_threads: AUTO,
             durability: Durability::Sync,
-            changefeed_bytes: 64 << 20,
-            changefeed_age: Duration::from_secs(600),
+            changefeed_bytes: AUTO,
+            changefeed_age: None,
             backup: Backup::default(),
             restore: Restore::default(),
             drain_delay: Duration::ZERO,
@@ -308,6 +308,7 @@ impl Default for Config {
                 body_bytes: AUTO,
                 inflight_bytes: AUTO,
                 watches: AUTO,
+                waiters: AUTO,
                 ..Limits::default()
             },
             store_bytes: 0,

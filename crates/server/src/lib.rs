@@ -15,6 +15,7 @@
 //! | [`telemetry`] | metrics and their history, logging, liveness and readiness |
 //! | [`net`] | client sockets: binding, TLS, the connection limit, timeouts |
 //! | [`http2`] | HTTP/2: stream scheduling, reply and idle timeouts |
+//! | `retention` | how many changes are retained for watches |
 //! | `tasks` | periodic background tasks |
 //! | [`serve`] | startup, bootstrapping or joining a cluster, accept loop, draining and shutdown |
 //!
@@ -23,7 +24,7 @@
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `blocking`, `drain`, `denied`,
 //! `config`, `credentials`, `task_health`, `disconnects`, `offline`, `store_time`, `cluster`, `backup`, `telemetry`,
-//! `net`, `http`, `dialect`, `grpc`, `http2`, `resp`, `tasks`, `serve`.
+//! `net`, `http`, `dialect`, `grpc`, `http2`, `resp`, `retention`, `tasks`, `serve`.
 #![recursion_limit = "256"]
 #![deny(missing_docs)]
 
@@ -42,6 +43,7 @@ pub mod http2;
 pub mod net;
 pub mod offline;
 pub mod resp;
+mod retention;
 pub mod serve;
 mod store_time;
 pub mod task_health;

@@ -158,7 +158,7 @@ impl Server {
         for resp in [self.resp, self.sentinel].into_iter().flatten() {
             firn_common::tasks::spawn(resp.serve(stopping.clone(), alive.clone()));
         }
-        tasks::spawn_all(&self.frontend, &self.config.data_dir, &stopping);
+        tasks::spawn_all(&self.frontend, &self.config, &stopping);
         if let Some(backups) = &self.backups {
             backups.start(&self.frontend.metrics.tasks, &stopping);
         }

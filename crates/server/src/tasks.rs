@@ -1,6 +1,6 @@
 //! Periodic background tasks of a running server. They end when the server starts draining.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,11 +16,15 @@ use firn_service::error::{Error, Result};
 use firn_service::redis::reclaim::Reclaimer;
 use firn_service::redis::search::Upkeep;
 use firn_service::store::expiry::EXPIRY_INTERVAL;
+use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::cluster::Cluster;
+use crate::config::Config;
 use crate::drain::{Phase, reached};
 use crate::http::HttpFrontend;
+use crate::retention::{REFRESH_INTERVAL, Retention};
 use crate::store_time::{self, SaveSchedule};
 use crate::task_health::{Task, TaskHealth};
 use crate::telemetry::history::{self, Resources};
@@ -39,10 +43,11 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Spawns all periodic tasks.
 pub(crate) fn spawn_all(
     frontend: &Arc<HttpFrontend>,
-    data_dir: &Path,
+    config: &Config,
     phase: &watch::Receiver<Phase>,
 ) {
     let core = &frontend.core;
+    let data_dir = &config.data_dir;
     let tasks = &frontend.metrics.tasks;
     let task = tasks
         .register("garbage_collection")
@@ -60,7 +65,10 @@ pub(crate) fn spawn_all(
     let task = tasks.register("migration_watch").periodic();
     task.spawn(|task| watch_origin(Arc::clone(frontend), phase.clone(), task));
     let task = tasks.register("time_watch").periodic();
-    task.spawn(|task| watch_time(core.clone(), data_dir.to_owned(), phase.clone(), task));
+    task.spawn(|task| watch_time(core.clone(), data_dir.clone(), phase.clone(), task));
+    let task = tasks.register("changefeed_retention").periodic();
+    let retention = Retention::new(frontend, config);
+    task.spawn(|task| limit_changefeed(core.clone(), retention, phase.clone(), task));
     if let Some(cluster) = &frontend.cluster {
         let disconnects = Arc::clone(&frontend.metrics.disconnects);
         let node = cluster.node().clone();
@@ -116,7 +124,7 @@ pub(crate) fn record_run<T>(task: &Task, core: &Core, result: &Result<T>) {
 }
 
 /// Sleeps for `duration`. Returns false as soon as the server drains.
-async fn pause(phase: &mut watch::Receiver<Phase>, duration: Duration) -> bool {
+pub(crate) async fn pause(phase: &mut watch::Receiver<Phase>, duration: Duration) -> bool {
     tokio::select! {
         () = reached(phase, Phase::Draining) => false,
         () = tokio::time::sleep(duration) => true,
@@ -174,6 +182,42 @@ async fn watch_time(core: Core, data_dir: PathBuf, mut phase: watch::Receiver<Ph
         }
         if !pause(&mut phase, SECOND).await {
             return;
+        }
+    }
+}
+
+/// Decides how many changes are retained: every second, and soon after a watch has opened. Also tells the other nodes
+/// of this node's watches.
+async fn limit_changefeed(
+    core: Core,
+    retention: Retention,
+    mut phase: watch::Receiver<Phase>,
+    task: Task,
+) {
+    const MIN_PAUSE: Duration = Duration::from_millis(100);
+    let policy = retention.policy;
+    let retention = Arc::new(Mutex::new(retention));
+    let mut announce_at = Instant::now();
+    loop {
+        let retention = Arc::clone(&retention);
+        let decided = core.store().blocking(move || retention.lock().decide());
+        record_run(&task, &core, &decided.await);
+        if let Some(ago) = policy.recent(&core, core.watched().last().here_ms)
+            && Instant::now() >= announce_at
+        {
+            announce_at = Instant::now() + REFRESH_INTERVAL;
+            let core = core.clone();
+            tasks::spawn(async move { core.announce_watch(ago).await });
+        }
+        let news = async {
+            tokio::time::sleep(MIN_PAUSE).await;
+            core.watched().news().await;
+        };
+        tokio::select! {
+            () = news => {}
+            goes_on = pause(&mut phase, SECOND) => if !goes_on {
+                return;
+            },
         }
     }
 }
@@ -332,7 +376,7 @@ async fn maintain_indexes(core: Core, mut phase: watch::Receiver<Phase>, task: T
         }
         let redis = Arc::clone(core.redis());
         let mut upkeep: Upkeep = kept.take().unwrap_or_default();
-        let began = tokio::time::Instant::now();
+        let began = Instant::now();
         let step = move || Ok((upkeep.step(&redis)?, upkeep));
         task.start();
         let stepped = core.store().blocking(step).await;

@@ -12,6 +12,8 @@
 //! | `namespaces` | creates namespaces, here or in all shards |
 //! | `range_scan` | opens and runs scans, here or over shards |
 //! | `command` | the components that take a Redis command to where it runs |
+//! | `tagged`, `traffic_counts` | calls to any node; the one for its counts of conflicts and load |
+//! | [`watched`] | when the store was last watched |
 //! | [`service`] | [`Core`], which holds the components, and [`Service`], the core bound to one caller |
 //! | [`request`] | the requests: get, write, batch, scan, watch, commands, namespaces, users, administration |
 //! | [`input_buffer`], [`reserved_bytes`] | count a connection's input and output against the memory budget |
@@ -22,7 +24,7 @@
 //! Module order, bottom first (a module names only modules above it in this list): `data_time`,
 //! `temp_checkpoints`, `compactions`, `namespaces`, `reserved_bytes`, `range_scan`, `command::forward`,
 //! `command::publish`, `command::counts`, `command::coordinator`, `command::router`, `command::blocking`,
-//! `precedence`, `service`, `request`, `input_buffer`, `redis`, `shard`.
+//! `precedence`, `tagged`, `traffic_counts`, `watched`, `service`, `request`, `input_buffer`, `redis`, `shard`.
 #![deny(missing_docs)]
 
 mod command;
@@ -37,7 +39,10 @@ pub mod request;
 pub mod reserved_bytes;
 pub mod service;
 pub mod shard;
+mod tagged;
 mod temp_checkpoints;
+mod traffic_counts;
+pub mod watched;
 
 pub use firn_kv::chunk;
 pub use firn_kv::state::key_counts::summary::KeySummary;
@@ -47,7 +52,7 @@ pub use firn_store::access::{self, Caller};
 pub use firn_store::idempotency::IdempotencyKey;
 pub use firn_store::{
     agreement, backend as store, backoff, budget, cost, dedup, error, expiry, fingerprint, limits,
-    line, pool, range, restrictions, txn,
+    line, pool, range, restrictions, traffic, txn,
 };
 pub use service::{
     Consistency, Core, DEFAULT_NAMESPACE, INLINE_WRITE_BYTES, Parts, Service, durability_name,

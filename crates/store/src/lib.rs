@@ -21,11 +21,12 @@
 //! | `watch` | what all watches share: their index, memory and sinks |
 //! | `txn` | the transaction executor |
 //! | `agreement`, `restrictions` | the settings on which nodes must agree; whether a node belongs to its store |
+//! | `traffic` | the slow log, and the counts of conflicts and of load |
 //! | `store` | [`Store`]: reads, writes, namespaces and stored users |
 //!
 //! Module order, bottom first (a module names only modules above it in this list): `error`, `backoff`, `cost`,
 //! `limits`, `line`, `budget`, `pool`, `backpressure`, `dedup`, `access`, `expiry`, `range`, `fingerprint`,
-//! `idempotency`, `permit`, `backend`, `watch`, `txn`, `agreement`, `restrictions`, `store`, `testing`.
+//! `idempotency`, `permit`, `backend`, `watch`, `txn`, `agreement`, `restrictions`, `traffic`, `store`, `testing`.
 #![deny(missing_docs)]
 
 pub mod access;
@@ -49,6 +50,7 @@ pub mod restrictions;
 pub mod store;
 #[doc(hidden)]
 pub mod testing;
+pub mod traffic;
 pub mod txn;
 pub mod watch;
 

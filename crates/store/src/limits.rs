@@ -65,6 +65,7 @@ pub struct Watches {
     pub permits: Arc<Semaphore>,
     /// Permits to read the log.
     pub polling: Semaphore,
+    max: usize,
 }
 
 impl Watches {
@@ -74,7 +75,13 @@ impl Watches {
         Self {
             permits: Arc::new(Semaphore::new(max)),
             polling: Semaphore::new(MAX_CONCURRENT_POLLS),
+            max,
         }
+    }
+
+    /// Whether a client has a watch open.
+    pub fn any(&self) -> bool {
+        self.permits.available_permits() < self.max
     }
 }
 

@@ -50,6 +50,8 @@ pub const RECEIPTS: u16 = 9;
 pub const GENERATIONS: u16 = 9;
 /// The format version from which every node can answer the retry of a write that shares its group's result.
 pub const GROUP_RESULTS: u16 = 10;
+/// The format version from which every node can run an append, a check of a value, and a put that waits.
+pub const APPENDS: u16 = 10;
 
 /// Returns an error message if this build does not support format version `level`.
 pub fn unknown(level: u16) -> Option<String> {

@@ -128,7 +128,7 @@ pub struct Options {
     /// the memtable size.
     pub log_bytes: Option<u64>,
     /// Bytes of WAL retained for the changefeed beyond what recovery needs, so that a watch can resume after a
-    /// disconnect or a restart. Default: 0; the server uses 64 MiB.
+    /// disconnect or a restart. Default: 0.
     ///
     /// A cluster node retains its replicated log instead, and keeps the newest changes in memory: at most 1/16 of
     /// [`Self::memory_bytes`], and at least 1/64 of it or 8 MiB, whichever is smaller.

@@ -288,6 +288,17 @@ pub struct RetentionHold {
     pub others: u64,
 }
 
+/// How many changes are retained for watches at the moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FeedLimit {
+    /// Their size, in bytes.
+    pub bytes: u64,
+    /// Their age.
+    pub age: Duration,
+    /// Whether a replicated log may exceed its own budget to keep them.
+    pub extends_log: bool,
+}
+
 /// The changefeed state of a database.
 #[derive(Default)]
 pub struct Feed {
@@ -310,6 +321,8 @@ pub struct Feed {
     /// Monotonic time since which each segment has been retained only for watches.
     kept_since: Mutex<BTreeMap<u32, Duration>>,
     held: Mutex<Option<RetentionHold>>,
+    /// A limit below that of the options, if the server has set one.
+    pub(crate) limit: Mutex<Option<FeedLimit>>,
     /// Names of dropped namespaces, and the segment of their drop record.
     dropped: Mutex<BTreeMap<NamespaceId, (Arc<str>, u32)>>,
     /// The next sequence number of each open watch, by watch id.
@@ -525,7 +538,7 @@ impl Feed {
         now: Duration,
     ) -> Lsn {
         let held = *self.held.lock();
-        let bytes = held.map_or(bytes, |held| held.others);
+        let bytes = held.map_or(bytes, |held| held.others.min(bytes));
         let mut since = self.kept_since.lock();
         let mut keep = Lsn::new(start.segment(), 0);
         let mut kept = 0_u64;

@@ -606,6 +606,16 @@ impl Core {
         Ok(oldest.map_or(appended, |(lsn, _)| lsn))
     }
 
+    /// The limit on the changes that are retained for watches.
+    pub(crate) fn feed_limit(&self) -> changefeed::FeedLimit {
+        let given = &self.settings.given;
+        self.feed.limit.lock().unwrap_or(changefeed::FeedLimit {
+            bytes: given.changefeed_bytes,
+            age: given.changefeed_age,
+            extends_log: true,
+        })
+    }
+
     /// Deletes WAL segments that neither recovery nor watches need. On a full disk nothing is retained for watches.
     pub fn trim_log(&self) -> Result<()> {
         let log = self.log()?;
@@ -615,15 +625,16 @@ impl Core {
         let Some(start) = self.versions.log_start() else {
             return Ok(());
         };
+        let limit = self.feed_limit();
         let bytes = if is_full {
             self.feed.hold(None);
             0
         } else if self.space.retains_log.load(Ordering::Relaxed) {
-            self.settings.given.changefeed_bytes
+            limit.bytes
         } else {
             0
         };
-        let limits = (bytes, self.settings.given.changefeed_age);
+        let limits = (bytes, limit.age);
         let now = self.env.clock.monotonic();
         let keep = self.feed.keep_from(&log.segments(), start, limits, now);
         log.remove_before(keep.min(start))?;

@@ -939,7 +939,7 @@ impl Core {
     /// Bytes of batches kept in memory for watches when the log is external.
     pub(crate) fn history_limit(&self) -> usize {
         let given = &self.settings.given;
-        let configured = usize::try_from(given.changefeed_bytes).unwrap_or(usize::MAX);
+        let configured = usize::try_from(self.feed_limit().bytes).unwrap_or(usize::MAX);
         configured
             .min(given.memory_bytes / 16)
             .max(self.ring_limit())

@@ -3,6 +3,7 @@
 //! A *plain* batch has only conditions on keys and blind writes, and the service writes it as it is. Any other is a
 //! job of the executor (`run`), which gives it latches, validated scans, indexes and shards.
 
+pub mod append;
 mod events;
 pub mod run;
 
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_common::wire::{Reader, Wire};
 use firn_common::{wire_enum, wire_struct};
-use firn_engine::{Condition as EngineCondition, DEFAULT_NAMESPACE, SeqNo};
+use firn_engine::{Condition as EngineCondition, DEFAULT_NAMESPACE, SeqNo, formats};
 use firn_io::codec::{put_bytes, put_varint_u64, varint_len};
 use firn_store::error::{Error, Result};
 use firn_store::expiry::Expiry;
@@ -22,6 +23,7 @@ use firn_store::idempotency::RequestHash;
 use firn_store::range::Range;
 use smallvec::SmallVec;
 
+use crate::batch::append::Append;
 use crate::event::notify;
 use crate::state::Kv;
 
@@ -151,6 +153,24 @@ pub enum Action {
         /// The hash of the keys and versions that the earlier scan found.
         hash: EntryHash,
     },
+    /// Writes a string if the key is absent, and otherwise fails as `lock_busy`, upon which its job may wait. It is the
+    /// only operation of its batch. A TTL counts from the write.
+    PutWhenFree {
+        /// The value.
+        value: Bytes,
+        /// The expiry, if any.
+        expiry: Option<Expiry>,
+    },
+    /// Requires that the key holds this string before the batch writes.
+    CheckValue {
+        /// The string.
+        value: Bytes,
+    },
+    /// Adds 1 to the operation's key, and writes a new key that ends in the result.
+    Append {
+        /// The new key and its value.
+        entry: Box<Append>,
+    },
 }
 wire_enum!(Action {
     1 => Put { value, expiry },
@@ -162,12 +182,18 @@ wire_enum!(Action {
     7 => Get {},
     8 => Check {},
     9 => CheckRange { range, hash },
+    10 => PutWhenFree { value, expiry },
+    11 => CheckValue { value },
+    12 => Append { entry },
 });
 
 impl Action {
     /// Whether it changes data.
     pub fn writes(&self) -> bool {
-        !matches!(self, Self::Get | Self::Check | Self::CheckRange { .. })
+        !matches!(
+            self,
+            Self::Get | Self::Check | Self::CheckValue { .. } | Self::CheckRange { .. }
+        )
     }
 
     /// Whether it must read stored data. The notifications `new` and `del` depend on whether the key existed.
@@ -182,15 +208,40 @@ impl Action {
 
     /// Whether its reply has a value.
     pub fn returns_value(&self) -> bool {
-        matches!(self, Self::Get | Self::Increment { .. })
+        matches!(
+            self,
+            Self::Get | Self::Increment { .. } | Self::Append { .. }
+        )
     }
 
     /// Whether it may take more space.
     pub fn adds_data(&self) -> bool {
         matches!(
             self,
-            Self::Put { .. } | Self::PutDocument { .. } | Self::Increment { .. }
+            Self::Put { .. }
+                | Self::PutDocument { .. }
+                | Self::PutWhenFree { .. }
+                | Self::Increment { .. }
+                | Self::Append { .. }
         )
+    }
+
+    /// The format version from which all nodes know it.
+    fn format_version(&self) -> u16 {
+        match self {
+            Self::PutWhenFree { .. } | Self::CheckValue { .. } | Self::Append { .. } => {
+                formats::APPENDS
+            }
+            _ => formats::RECEIPTS,
+        }
+    }
+
+    /// The start of the key that an append writes.
+    pub fn appended_prefix(&self) -> Option<&[u8]> {
+        match self {
+            Self::Append { entry } => Some(&entry.prefix),
+            _ => None,
+        }
     }
 
     /// Its range, if it has no key.
@@ -201,10 +252,14 @@ impl Action {
         }
     }
 
-    /// The value that the action writes. Empty unless it is a put.
+    /// The value that the action writes or compares. Empty if it has none.
     pub fn value(&self) -> &[u8] {
         match self {
-            Self::Put { value, .. } | Self::PutDocument { value, .. } => value,
+            Self::Put { value, .. }
+            | Self::PutDocument { value, .. }
+            | Self::PutWhenFree { value, .. }
+            | Self::CheckValue { value } => value,
+            Self::Append { entry } => &entry.value,
             _ => &[],
         }
     }
@@ -218,7 +273,7 @@ impl Action {
             None => expiry,
         };
         match *self {
-            Self::Put { expiry, .. } => Self::Put {
+            Self::Put { expiry, .. } | Self::PutWhenFree { expiry, .. } => Self::Put {
                 value,
                 expiry: as_sent(expiry),
             },
@@ -233,6 +288,15 @@ impl Action {
             },
             Self::SetExpiry { expiry } => Self::SetExpiry {
                 expiry: as_sent(expiry),
+            },
+            Self::CheckValue { .. } => Self::CheckValue { value },
+            Self::Append { ref entry } => Self::Append {
+                entry: Box::new(Append {
+                    prefix: entry.prefix.clone(),
+                    value,
+                    expiry: as_sent(entry.expiry),
+                    ..**entry
+                }),
             },
             _ => self.clone(),
         }
@@ -292,6 +356,11 @@ impl Op {
             Some(range) => range.start.as_deref().unwrap_or_default(),
             None => &self.key,
         }
+    }
+
+    /// Its [first key](Op::first_key), and the prefix of an append.
+    pub fn positions(&self) -> impl Iterator<Item = &[u8]> {
+        std::iter::once(self.first_key()).chain(self.action.appended_prefix())
     }
 }
 
@@ -357,6 +426,23 @@ impl KvBatch {
             .filter(move |op| op.condition.is_some() || op.action.reads(notify_flags))
     }
 
+    /// The namespace and the key, if the batch is a put that waits for its key to be free.
+    #[inline]
+    pub fn awaited_key(&self) -> Option<(&str, &[u8])> {
+        match &self.ops[..] {
+            [op] if matches!(op.action, Action::PutWhenFree { .. }) => {
+                Some((self.namespace_of(op), &op.key))
+            }
+            _ => None,
+        }
+    }
+
+    /// The format version from which all nodes can run the batch.
+    pub fn format_version(&self) -> u16 {
+        let versions = self.ops.iter().map(|op| op.action.format_version());
+        versions.fold(formats::RECEIPTS, u16::max)
+    }
+
     /// The first operation that changes data.
     pub fn first_write(&self) -> Option<&Op> {
         self.ops.iter().find(|op| op.action.writes())
@@ -396,6 +482,19 @@ impl KvBatch {
         self.first_write().is_some() && !self.ops.iter().any(|op| op.action.reads(notify_flags))
     }
 
+    /// Whether it requires anything of keys or ranges.
+    pub fn has_conditions(&self) -> bool {
+        let is_check = |op: &Op| {
+            matches!(
+                op.action,
+                Action::CheckValue { .. } | Action::CheckRange { .. }
+            )
+        };
+        self.ops
+            .iter()
+            .any(|op| op.condition.is_some() || is_check(op))
+    }
+
     /// Whether it checks a range.
     pub fn scans(&self) -> bool {
         let mut ops = self.ops.iter();
@@ -404,7 +503,10 @@ impl KvBatch {
 
     /// The size of its keys and values.
     pub fn bytes(&self) -> usize {
-        let size = |op: &Op| op.key.len() + op.action.value().len();
+        let size = |op: &Op| {
+            let prefix = op.action.appended_prefix().unwrap_or_default();
+            op.key.len() + prefix.len() + op.action.value().len()
+        };
         self.ops.iter().map(size).sum()
     }
 
@@ -430,12 +532,12 @@ impl KvBatch {
     }
 }
 
-/// What a get or an increment returns.
+/// What a get, an increment or an append returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     /// The index of the operation in its batch. A get of a missing key has no `Found`.
     pub index: u32,
-    /// The value, or the text of a document.
+    /// The value, the text of a document, or the number of an append.
     pub value: Bytes,
     /// Whether it is a JSON document.
     pub is_document: bool,

@@ -19,6 +19,7 @@ use firn_store::fingerprint::EntryHash;
 use firn_store::limits::check_reply_bytes;
 use firn_store::range::Range;
 
+use crate::batch::append::Append;
 use crate::batch::events::events_of_put;
 use crate::batch::{Action, Condition, Found, KvBatch, Op};
 use crate::error::{CommandError, CommandResult};
@@ -50,7 +51,7 @@ pub trait Host {
 /// What a batch has done, if its attempt commits.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// What its gets and increments have found.
+    /// What its gets, increments and appends have found.
     pub found: Vec<Found>,
     /// For each operation, the position in the engine's batch of the write that it has made or read.
     pub write_indexes: Vec<Option<usize>>,
@@ -70,6 +71,17 @@ impl KvBatch {
         let mut replaced = Vec::new();
         self.for_each(host, &mut |host, op, index| {
             let scoped_key = (host.txn().ns.id(), op.key.clone());
+            if let Action::Append { entry } = &op.action {
+                let number = next_number(host.txn(), &op.key)?;
+                last_writes.insert(scoped_key.clone(), emit(host)?);
+                let key = entry.key(number);
+                let found = append(host, &key, entry, number, index)?;
+                let write_index = emit(host)?;
+                last_writes.insert((scoped_key.0, key), write_index);
+                applied.write_indexes.push(write_index);
+                applied.found.push(found);
+                return Ok(());
+            }
             let mut write_index = None;
             if may_skip_renewal(host.txn(), op)?
                 && let Some(&later) = renewals.get(&(index as usize))
@@ -78,10 +90,7 @@ impl KvBatch {
                 replaced.push((index as usize, later));
             } else if op.action.writes() {
                 apply(host, op)?;
-                host.index_writes();
-                host.txn().emit_writes()?;
-                // The key's own write is the last one in the batch, because its subkeys are written first.
-                write_index = host.txn().batch.len().checked_sub(1);
+                write_index = emit(host)?;
                 if op.action.range().is_none() {
                     last_writes.insert(scoped_key, write_index);
                 }
@@ -148,6 +157,14 @@ impl KvBatch {
     }
 }
 
+/// Moves the writes of one key to the engine's batch, and returns the position of the key's own write.
+fn emit(host: &mut dyn Host) -> Result<Option<usize>, CommandError> {
+    host.index_writes();
+    host.txn().emit_writes()?;
+    // The key's own write is the last one, because its subkeys are written first.
+    Ok(host.txn().batch.len().checked_sub(1))
+}
+
 /// Whether `op` may be skipped if a later operation replaces it: it only sets a future expiry on an existing key, and
 /// the batch has exceeded `MAX_BYTES_WITH_EVERY_RENEWAL`.
 fn may_skip_renewal(txn: &mut Transaction, op: &Op) -> Result<bool, CommandError> {
@@ -165,8 +182,11 @@ fn may_skip_renewal(txn: &mut Transaction, op: &Op) -> Result<bool, CommandError
 }
 
 fn check(txn: &mut Transaction, op: &Op) -> CommandResult {
-    if let Action::CheckRange { range, hash } = &op.action {
-        return check_range(txn, range, *hash);
+    match &op.action {
+        Action::CheckRange { range, hash } => return check_range(txn, range, *hash),
+        Action::PutWhenFree { .. } => return check_free(txn, &op.key),
+        Action::CheckValue { value } => check_value(txn, &op.key, value)?,
+        _ => {}
     }
     let Some(condition) = op.condition else {
         return Ok(());
@@ -177,6 +197,29 @@ fn check(txn: &mut Transaction, op: &Op) -> CommandResult {
         return Err(Condition::failure(version).into());
     }
     Ok(())
+}
+
+/// Needs no version, so it can follow the key's delete or put in the same attempt.
+fn check_free(txn: &mut Transaction, key: &[u8]) -> CommandResult {
+    match txn.fetch_metadata(key)? {
+        Some(_) => Err(Error::new(Code::LockBusy, "the key exists").into()),
+        None => Ok(()),
+    }
+}
+
+fn check_value(txn: &mut Transaction, key: &[u8], expected: &[u8]) -> CommandResult {
+    let Some(found) = txn.view_assembled(key)? else {
+        return Err(Condition::failure(None).into());
+    };
+    if !found.is_typed && found.value[..] == *expected {
+        return Ok(());
+    }
+    txn.require_version(key)?;
+    Err(Error {
+        version: Some(found.version),
+        ..Error::new(Code::ConditionFailed, "the key has another value")
+    }
+    .into())
 }
 
 fn check_range(txn: &Transaction, range: &Range, expected: EntryHash) -> CommandResult {
@@ -217,22 +260,28 @@ fn apply(host: &mut dyn Host, op: &Op) -> CommandResult {
             if *only_over_document && !holds_document(txn, key)? {
                 return put(txn, key, value, expiry);
             }
-            host.require_document_writes()?;
-            let txn = host.txn();
-            put_document(txn, key, value, expiry)?;
-            if txn.has_passed(expiry) {
-                return delete(txn, key);
-            }
-            Ok(())
+            put_document(host, key, value, expiry)
+        }
+        Action::PutWhenFree { value, expiry } => {
+            let expiry = accept(txn, *expiry).map(|expiry| match expiry.ttl_ms {
+                Some(ttl_ms) => Expiry::after(ttl_ms, txn.time_ms()),
+                None => expiry,
+            });
+            put(txn, key, value, expiry)
         }
         Action::Delete => delete(txn, key),
         Action::DeleteRange { range } => {
             let ns = txn.ns.clone();
             txn.delete_range(&ns, op.first_key().to_vec(), range.end.clone())
         }
-        Action::Increment { by } => increment(txn, key, *by),
+        Action::Increment { by } => increment(txn, key, *by).map(drop),
         Action::SetExpiry { expiry } => set_expiry(txn, key, accept(txn, *expiry)),
-        Action::Get | Action::Check | Action::CheckRange { .. } => Ok(()),
+        // `run` handles these itself.
+        Action::Get
+        | Action::Check
+        | Action::CheckValue { .. }
+        | Action::CheckRange { .. }
+        | Action::Append { .. } => Ok(()),
     }
 }
 
@@ -255,17 +304,22 @@ fn holds_document(txn: &mut Transaction, key: &[u8]) -> Result<bool, CommandErro
 }
 
 fn put_document(
-    txn: &mut Transaction,
+    host: &mut dyn Host,
     key: &[u8],
     text: &[u8],
     expiry: Option<Expiry>,
 ) -> CommandResult {
+    host.require_document_writes()?;
+    let txn = host.txn();
     let text = JsonMeter::default().run(txn, |meter| Text::parse(text, meter))?;
     if let Some(found) = txn.fetch_metadata(key)? {
         Document::clear_replaced(txn, key, &found)?;
     }
     Document::create(txn, key, text.as_bytes(), expiry)?;
     txn.event(notify::MODULE, "json.set", key);
+    if txn.has_passed(expiry) {
+        return delete(txn, key);
+    }
     Ok(())
 }
 
@@ -276,7 +330,7 @@ fn delete(txn: &mut Transaction, key: &[u8]) -> CommandResult {
     txn.delete(key)
 }
 
-fn increment(txn: &mut Transaction, key: &[u8], by: i64) -> CommandResult {
+fn increment(txn: &mut Transaction, key: &[u8], by: i64) -> Result<i64, CommandError> {
     let mut old = 0;
     let mut expiry = None;
     if let Some(found) = txn.view_assembled(key)? {
@@ -291,7 +345,46 @@ fn increment(txn: &mut Transaction, key: &[u8], by: i64) -> CommandResult {
     let new = old.checked_add(by).ok_or_else(overflow)?;
     txn.put(key, new.to_string().as_bytes(), expiry)?;
     txn.event(notify::STRING, "incrby", key);
-    Ok(())
+    Ok(new)
+}
+
+fn next_number(txn: &mut Transaction, counter: &[u8]) -> Result<u64, CommandError> {
+    match increment(txn, counter, 1)? {
+        number @ 1.. => Ok(number.unsigned_abs()),
+        _ => Err(Error::invalid("the counter of an append must not be negative").into()),
+    }
+}
+
+/// Writes the new key of an append, and returns the result of the operation.
+fn append(
+    host: &mut dyn Host,
+    key: &[u8],
+    entry: &Append,
+    number: u64,
+    index: u32,
+) -> Result<Found, CommandError> {
+    let txn = host.txn();
+    if txn.fetch_metadata(key)?.is_some() {
+        return Err(Error::invalid(format!(
+            "the key with the number {number} exists already, so the counter was reset, or the prefix has two \
+             counters; nothing was written. Set the counter to the highest number under the prefix"
+        ))
+        .into());
+    }
+    let expiry = accept(txn, entry.expiry);
+    let expires_at_ms = txn.store().show_expiry(expiry.map(|expiry| expiry.at_ms));
+    if entry.is_document {
+        put_document(host, key, &entry.value, expiry)?;
+    } else {
+        put(txn, key, &entry.value, expiry)?;
+    }
+    Ok(Found {
+        index,
+        value: number.to_string().into(),
+        is_document: false,
+        version: 0,
+        expires_at_ms,
+    })
 }
 
 fn set_expiry(txn: &mut Transaction, key: &[u8], expiry: Option<Expiry>) -> CommandResult {

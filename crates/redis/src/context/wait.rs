@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use firn_store::txn::job::Awaited;
 use tokio::sync::Notify;
 
 use crate::syntax::args::ArgBuffer;
@@ -14,6 +15,18 @@ pub(crate) enum WaitKind {
     Pop,
     /// Reads a stream, alone or as a consumer of a group.
     Read,
+    /// Creates a key once it is absent.
+    Create,
+}
+
+impl WaitKind {
+    pub(crate) fn awaited(self) -> Awaited {
+        match self {
+            Self::Pop => Awaited::Data,
+            Self::Read => Awaited::Change,
+            Self::Create => Awaited::Absence,
+        }
+    }
 }
 
 /// The parsed wait of a blocking command.
@@ -23,7 +36,7 @@ pub struct WaitSpec {
     pub(crate) keys: Vec<Vec<u8>>,
     /// [`Duration::MAX`] if the wait has no timeout.
     pub timeout: Duration,
-    /// If the command must fail when one of its keys expires: the time of that expiry, in Unix milliseconds.
+    /// If the wait ends when one of its keys expires: the time of that expiry, in Unix milliseconds.
     pub(crate) ends_at_ms: Option<u64>,
     /// The arguments for later runs, if they differ: `XREAD` replaces each `$` by the stream's last ID.
     pub retry_with: Option<ArgBuffer>,

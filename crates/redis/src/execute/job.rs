@@ -86,6 +86,10 @@ struct Run {
     has_removed: bool,
     /// Whether the result may be returned without validating the reads, as for a script that has timed out.
     is_final: bool,
+    /// The earliest deadline of the keys that a batch has read, in Unix milliseconds.
+    deadline_ms: Option<u64>,
+    /// For a put that may wait: the time from the job's creation to this run.
+    waited: Option<Duration>,
     /// The end of the last step, on the monotonic clock.
     clock: Duration,
 }
@@ -124,6 +128,8 @@ pub(crate) struct CommandJob {
     pub(super) on_blocked: Option<oneshot::Sender<Duration>>,
     /// Receives [`WaitSpec::ends_at_ms`] each time that the command blocks.
     pub(super) wait_ends_at_ms: Option<watch::Sender<Option<u64>>>,
+    /// For a put that may wait: when the job was created, on the monotonic clock.
+    created_at: Option<Duration>,
     /// Set once the command has found no data.
     wait: Option<WaitSpec>,
     is_parked: bool,
@@ -157,6 +163,9 @@ impl CommandJob {
             since_ms,
             on_blocked: None,
             wait_ends_at_ms: None,
+            created_at: request
+                .awaited_key()
+                .map(|_| redis.store.clock().monotonic()),
             wait: None,
             is_parked: false,
             users_generation: redis.store.access().generation(),
@@ -169,11 +178,9 @@ impl CommandJob {
         if self.is_parked {
             // The front end must check the command again if users have changed, or the store has become full.
             let adds_data = || {
-                self.request
-                    .commands()
-                    .get(0)
-                    .0
-                    .is_some_and(|command| command.flags.adds_data)
+                let (command, _) = self.request.commands().get(0);
+                command.is_some_and(|command| command.flags.adds_data)
+                    || self.request.batch().is_some()
             };
             self.users_generation != redis.store.access().generation()
                 || redis.kv.is_full() && adds_data()
@@ -238,6 +245,9 @@ impl CommandJob {
             let is_unchanged = found.as_ref().map(|found| SeqNo(found.version)) == watched.version
                 || context.was_only_consumed(watched, found.as_ref())?;
             if !is_unchanged || context.has_existed(watched)? {
+                context
+                    .store()
+                    .record_conflict(watched.ns.name(), &watched.key);
                 return Ok(Some(CommandResponse::aborted()));
             }
         }
@@ -336,8 +346,10 @@ impl CommandJob {
         if let Some(batch) = request.batch() {
             let mut applied = Applied::default();
             let mut found_bytes = 0;
+            let deadline_ms = &mut self.run.deadline_ms;
             context.run_step(|context| {
                 let done = context.run_batch(batch).map(|result| applied = result);
+                *deadline_ms = context.first_deadline.get();
                 found_bytes = batch::result_bytes(&applied.found);
                 check(context, done, found_bytes)
             })?;
@@ -430,6 +442,24 @@ impl CommandJob {
         }
     }
 
+    /// The wait of a put that has found its key taken, if `result` says so.
+    fn wait_for_holder(&mut self, result: &CommandResult) -> Option<WaitSpec> {
+        let (_, key) = self.request.awaited_key()?;
+        let blocking = self.request.blocking?;
+        if !matches!(result, Err(CommandError::Failed(error)) if error.code == Code::LockBusy) {
+            return None;
+        }
+        // If the job left the executor to wait for an overdue holder, it would lose its place. Its timer waits instead.
+        self.read_time = Some(ReadTime::EXEMPT);
+        Some(WaitSpec {
+            kind: WaitKind::Create,
+            keys: vec![key.to_vec()],
+            timeout: blocking.limit,
+            ends_at_ms: self.run.deadline_ms,
+            retry_with: None,
+        })
+    }
+
     /// Handles a command that found no data.
     fn block(&mut self, wait: WaitSpec) -> JobStep {
         self.run.is_blocked = true;
@@ -508,6 +538,7 @@ impl CommandJob {
         let mut reported = reported.map(|index| versions.of((*index)? as u64));
         if self.request.batch().is_some() {
             response.versions = reported.collect();
+            response.waited_ms = self.run.waited.map(|waited| waited.as_millis() as u64);
         } else if let Some(version) = reported.next() {
             response.append_version(version.unwrap_or(0));
         }
@@ -637,6 +668,10 @@ impl CommandJob {
                 return JobStep::Done;
             }
         }
+        if let Some(wait) = self.wait_for_holder(&result) {
+            self.record(Ok(()));
+            return self.block(wait);
+        }
         match &result {
             Err(CommandError::Wait(wait)) if is_optional && (may_block || *wait != Wait::Disk) => {
                 return JobStep::Done;
@@ -708,6 +743,9 @@ impl Job for CommandJob {
                 ends: Vec::with_capacity(steps),
                 durations: Vec::with_capacity(steps),
                 writes: at..at,
+                waited: self
+                    .created_at
+                    .map(|created_at| clock.saturating_sub(created_at)),
                 clock,
                 ..Run::default()
             };
@@ -758,7 +796,7 @@ impl Job for CommandJob {
         let earlier_writes = txn.batch.len();
         let earlier_bytes = txn.batch.encoded_len();
         self.store_reply(txn)?;
-        if self.run.stores_result {
+        if self.run.stores_result && !self.run.is_blocked {
             let mut answer = self.take_answer();
             if let Some(row) = &self.result_row {
                 row.store(txn, &mut answer, &self.run.reported, self.context.time_ms())?;
@@ -809,10 +847,14 @@ impl Job for CommandJob {
 
     fn wait_keys(&mut self) -> Option<WaitKeys> {
         let wait = self.wait.as_mut()?;
+        let namespace = match self.request.awaited_key() {
+            Some((namespace, _)) => namespace,
+            None => self.context.ns.name(),
+        };
         Some(WaitKeys {
-            namespace: self.context.ns.name().to_owned(),
+            namespace: namespace.to_owned(),
             keys: std::mem::take(&mut wait.keys),
-            sees_every_change: wait.kind == WaitKind::Read,
+            awaited: wait.kind.awaited(),
         })
     }
 }

@@ -153,6 +153,10 @@ impl Redis {
             } else {
                 executor.latches_of(request.keys().chain(watched))
             };
+            if let Some((namespace, key)) = request.awaited_key() {
+                // The key may be free without its waiters knowing it yet. They go first.
+                executor.wake(namespace, key);
+            }
             let mut receipt = None;
             if !job.is_too_slow {
                 (job, receipt) = if max_wait.is_none() && !request.may_wait() {
@@ -241,6 +245,8 @@ impl Redis {
         let (sender, ends_at_ms) = watch::channel(None);
         job.wait_ends_at_ms = Some(sender);
         let may_move = job.prefers_leader && self.store.needs_read_barrier();
+        let request = Arc::clone(&job.request);
+        let awaited_key = request.awaited_key();
         let mut running = self.store.executor().start(job, latches, options);
         let timed_out = async {
             match blocked.await.map(|timeout| limit.min(timeout)) {
@@ -260,10 +266,10 @@ impl Redis {
             () = unblock.wait() => {}
             () = timed_out => {}
             // The front end sends the command again, which then finds that the key has expired.
-            () = self.until_due(ends_at_ms) => {}
+            () = self.until_due(ends_at_ms, awaited_key) => {}
             () = leader_moved, if may_move => {}
-            // In a sharded store, the command waits on its client's node.
-            () = self.store.became_sharded() => {}
+            // In a sharded store, a command waits on its client's node. A put has one key, and waits at its owner.
+            () = self.store.became_sharded(), if awaited_key.is_none() => {}
         }
         running.cancel();
         running.finished().await
@@ -275,14 +281,29 @@ impl Redis {
         left.max(EXPIRY_INTERVAL)
     }
 
-    /// Resolves when the latest deadline in the channel has come.
-    async fn until_due(&self, mut deadlines: watch::Receiver<Option<u64>>) {
+    /// Resolves when the latest deadline in the channel has come. A put that waits for `awaited_key` stays in its queue
+    /// instead, and wakes the first waiter.
+    async fn until_due(
+        &self,
+        mut deadlines: watch::Receiver<Option<u64>>,
+        awaited_key: Option<(&str, &[u8])>,
+    ) {
         loop {
             let deadline_ms = *deadlines.borrow_and_update();
             let due = async {
-                match deadline_ms {
-                    Some(deadline_ms) => sleep(self.time_until_expiry(deadline_ms)).await,
-                    None => pending().await,
+                let Some(deadline_ms) = deadline_ms else {
+                    return pending().await;
+                };
+                sleep(self.time_until_expiry(deadline_ms)).await;
+                if let Some((namespace, key)) = awaited_key
+                    && self
+                        .store
+                        .wait_for_expiry(ReadTime(deadline_ms), MAX_EXPIRY_WAIT)
+                        .await
+                        .is_ok()
+                {
+                    self.store.executor().wake(namespace, key);
+                    pending::<()>().await;
                 }
             };
             tokio::select! {

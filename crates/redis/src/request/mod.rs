@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::{Commit, Durability};
-use firn_kv::batch::{Found, KvBatch};
+use firn_kv::batch::{Found, KvBatch, Op};
 use firn_store::backend::ticket::Ticket;
 use firn_store::backend::write::INLINE_WRITE_BYTES;
 use firn_store::dedup::RequestId;
@@ -65,7 +65,7 @@ pub struct CommandRequest {
     pub is_stale: bool,
     /// Whether this node has already passed a read barrier for these commands.
     pub is_fresh: bool,
-    /// Set if a single blocking command may wait for data.
+    /// Set if a single blocking command may wait for data, or a put for its key to be free.
     pub blocking: Option<Blocking>,
     /// Whether a pipeline goes to one shard after the other, instead of to several at once.
     pub is_shard_by_shard: bool,
@@ -128,7 +128,13 @@ impl CommandRequest {
     /// The keys that the request declares, in any namespace.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         let ops = self.batch().into_iter().flat_map(|batch| batch.key_ops());
-        self.commands().keys().chain(ops.map(|op| &op.key[..]))
+        self.commands().keys().chain(ops.flat_map(Op::positions))
+    }
+
+    /// See [`KvBatch::awaited_key`].
+    #[inline]
+    pub fn awaited_key(&self) -> Option<(&str, &[u8])> {
+        self.batch()?.awaited_key()
     }
 
     /// Whether the request may write.
@@ -229,6 +235,8 @@ pub struct CommandResponse {
     pub found: Vec<Found>,
     /// For each operation of a batch, the version that the batch has given its key.
     pub versions: Vec<Option<u64>>,
+    /// For a put that may wait: the time from the start of its job to its write. `None` if the result is a stored one.
+    pub waited_ms: Option<u64>,
     /// Raft log index of the writes.
     pub index: Option<u64>,
     /// If set, neither replies nor events may be sent before this ticket is acknowledged.

@@ -20,7 +20,7 @@
 //!           | 4 u8 (no data yet), since varint, timeout varint, result | 5 u8: not run, send again
 //!           | 6 u8 (refused by a shard), namespace bytes, start bytes, optional end bytes, cause u8
 //! result   := index varint | db u8 | n varint, n * end of a reply varint | replies bytes | n varint, n * event
-//!             [versions]
+//!             [versions, [waited varint (ms)]]
 //! event    := db u8 | class u32 | name bytes | key bytes
 //! error    := code bytes | detail bytes | 6 * varint (plus 1; 0: none)
 //! unblock  := 0xfe u8 | id | [1 u8]   (ends the wait or the retries of a request; with 1, cancels it)
@@ -44,7 +44,8 @@
 //! have empty replies. If the transaction fails as a whole, its error is the reply of `exec`.
 //!
 //! A request can end with an optional batch of the key/value API (`firn_kv::batch`), in place of commands, and the
-//! optional slot for its result (`firn_store::idempotency`). The result of a batch ends with its versions.
+//! optional slot for its result (`firn_store::idempotency`). The result of a batch ends with its versions, and for a
+//! put that may wait, with the time for which it has waited.
 //!
 //! In the replies of a pipeline, the error reply of a server fault ends with a space and `[firn:CODE]`. The receiver
 //! counts that code and removes the suffix.
@@ -408,6 +409,9 @@ pub fn encode_answer(answer: &AttemptResult, omitted_class: u32) -> Vec<u8> {
             }
             if !response.versions.is_empty() {
                 response.versions.put(&mut out);
+                if let Some(waited_ms) = response.waited_ms {
+                    put_varint_u64(&mut out, waited_ms);
+                }
             }
         }
         Err(CommandError::Error(text)) => {
@@ -519,6 +523,9 @@ pub fn decode_answer(bytes: &[u8]) -> Option<AttemptResult> {
                 if response.versions.is_empty() {
                     return None;
                 }
+            }
+            if !r.is_empty() {
+                response.waited_ms = Some(r.varint_u64()?);
             }
             Ok(Some(response))
         }

@@ -15,6 +15,11 @@ use crate::machine::StateMachine;
 use crate::shard::{Causes, Step};
 use crate::types::Entry;
 
+const TEN_MINUTES: FeedLimit = FeedLimit {
+    bytes: u64::MAX,
+    age: Duration::from_secs(600),
+    extends_log: false,
+};
 const FILES: &str = "/node/change-index/work";
 const RETAINED_BYTES: u64 = 1 << 20;
 
@@ -223,8 +228,11 @@ fn retention_exceeds_the_memory_and_is_bounded_without_a_copy_of_the_values() {
     let oldest = replica.resume(1).unwrap_err();
     assert!((9..=13).contains(&oldest), "{oldest}");
     assert_eq!(replica.resume(oldest).unwrap(), seen[oldest as usize - 1..]);
-    assert_eq!(replica.index().trim(600_000).first_index, Some(oldest));
-    assert!(replica.index().trim(621_000).has_unused_files);
+    assert_eq!(
+        replica.index().trim(600_000, TEN_MINUTES).first_index,
+        Some(oldest)
+    );
+    assert!(replica.index().trim(621_000, TEN_MINUTES).has_unused_files);
     replica.index().remove_unused_files();
     assert_eq!(files(), []);
     assert_eq!(replica.resume(20), Err(21));
@@ -274,7 +282,7 @@ fn a_failed_save_is_reported_and_made_up_for() {
     disk.create_dir_all(&obstacle).unwrap();
     seen.extend(replica.write(&[put(0, b"4")]));
     replica.flush();
-    assert!(replica.index().trim(0).failure.is_some());
+    assert!(replica.index().trim(0, TEN_MINUTES).failure.is_some());
     disk.remove_dir(&obstacle).unwrap();
     seen.extend(replica.write(&[put(0, b"5")]));
     replica.stop();

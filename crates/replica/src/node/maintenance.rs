@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use firn_common::task_report::TaskEvent;
+use firn_engine::feed::FeedLimit;
 use firn_engine::idle_log;
 use firn_io::exec::Priority;
 use tokio::time::{sleep, timeout};
 
 use crate::change_index::Trimmed;
-use crate::log_retention::LogRetention;
+use crate::log_retention::{LogRetention, MEMORY_PER_WATCHED_ENTRY};
 use crate::message::{Request, Response};
 use crate::node::monitoring::{MAINTENANCE, SNAPSHOT_SEND};
 use crate::node::{Inner, MAINTENANCE_INTERVAL, NO_TERM};
@@ -100,11 +101,11 @@ fn report_snapshot_transfers(inner: &Inner, transfers: &SnapshotTransfers) {
 }
 
 /// Forgets the changes that are no longer retained for watches, and has their files removed in the background.
-fn trim_change_index(inner: &Inner) -> Trimmed {
+fn trim_change_index(inner: &Inner, limit: FeedLimit) -> Trimmed {
     let Some(change_index) = inner.machine.change_index() else {
         return Trimmed::default();
     };
-    let trimmed = change_index.trim(inner.time_ms());
+    let trimmed = change_index.trim(inner.time_ms(), limit);
     if trimmed.has_unused_files {
         let change_index = Arc::clone(change_index);
         let remove = move || change_index.remove_unused_files();
@@ -141,6 +142,7 @@ pub(super) async fn run_maintenance(
     let mut rounds = 0_u32;
     let options = &inner.options;
     let mut retention = LogRetention::new(options.log_bytes, options.kept_entries);
+    retention.max_watched_entries = options.engine.memory_bytes as u64 / MEMORY_PER_WATCHED_ENTRY;
     let idle_time = idle_log::idle_time(options.engine.changefeed_age);
     // The size of the log's files, in bytes, when its spare segments were last deleted.
     let mut idle_disk_bytes = 0;
@@ -165,7 +167,13 @@ pub(super) async fn run_maintenance(
         // Read the purge point before trimming the change index. Every change up to that point is then in an ended
         // frame, so `first_index` accounts for it.
         let snapshot = inner.machine.purge_point();
-        let trimmed = trim_change_index(&inner);
+        let feed_limit = inner.machine.db().changefeed_limit();
+        let trimmed = trim_change_index(&inner, feed_limit);
+        retention.watched_bytes = if feed_limit.extends_log {
+            feed_limit.bytes
+        } else {
+            0
+        };
         retention.watched_from = trimmed.first_index;
         inner.record_run(MAINTENANCE, &trimmed.failure.map_or(removed, Err));
         report_snapshot_transfers(&inner, &snapshot_transfers);

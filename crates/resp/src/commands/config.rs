@@ -57,9 +57,9 @@ fn parameters(s: &Session) -> Vec<(&'static str, String)> {
         ("requirepass", String::new()),
         (
             "slowlog-log-slower-than",
-            shared.slow_log.raw_threshold().to_string(),
+            shared.slow_log().raw_threshold().to_string(),
         ),
-        ("slowlog-max-len", shared.slow_log.max_len().to_string()),
+        ("slowlog-max-len", shared.slow_log().max_len().to_string()),
         ("slaveof", String::new()),
         ("tcp-keepalive", "300".into()),
         (
@@ -214,12 +214,12 @@ fn set_slow_log_threshold(value: &[u8]) -> Checked {
     if micros < -1 {
         return Err("argument must be between -1 and 9223372036854775807 inclusive");
     }
-    Ok(Box::new(move |s| s.shared.slow_log.set_threshold(micros)))
+    Ok(Box::new(move |s| s.shared.slow_log().set_threshold(micros)))
 }
 
 fn set_slow_log_len(value: &[u8]) -> Checked {
     let len = count(value)?.unsigned_abs();
-    Ok(Box::new(move |s| s.shared.slow_log.set_max_len(len)))
+    Ok(Box::new(move |s| s.shared.slow_log().set_max_len(len)))
 }
 
 /// Checks a value of one of the service's `Parameters` parameters.

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_service::redis::context::CallStats;
+use firn_service::traffic::load::Load;
 
 use super::{Session, calls_of, runs_in_multi};
+use crate::commands::slowlog;
 use crate::parse::Args;
 
 impl Session {
@@ -43,9 +45,8 @@ impl Session {
         if self.shared.monitors.any() && is_monitored && is_shown() {
             self.feed_monitors(command, args, has_failed);
         }
-        let slow_log = &self.shared.slow_log;
-        if elapsed.as_micros() >= u128::from(slow_log.threshold()) && is_shown() {
-            slow_log.add(&self.shared, &self.client, args, has_failed, elapsed);
+        if elapsed.as_micros() >= u128::from(self.shared.slow_log().threshold()) && is_shown() {
+            slowlog::add(self, call.row, args, has_failed, elapsed);
         }
         if command.flags.writes && !has_failed {
             self.record_writes(command, args);
@@ -114,6 +115,14 @@ impl Session {
     pub(crate) fn count_commands(&mut self, started_at: Option<Duration>) {
         let excluded = std::mem::take(&mut self.stats.excluded);
         let elapsed = started_at.map(|at| self.stats.clock.saturating_sub(at + excluded));
+        let counts = self.stats.counts.iter();
+        let commands = counts.map(|calls| u64::from(calls.ok + calls.bad)).sum();
+        if commands > 0 {
+            let load = Load::new(commands, elapsed.unwrap_or_default());
+            let user = self.context.caller().name();
+            let loads = &self.shared.core.store().traffic.loads;
+            loads.add(user, self.context.ns.name(), load, self.stats.clock);
+        }
         if !self.stats.faults.is_empty() {
             self.count_faults(elapsed);
         }

@@ -36,6 +36,8 @@ const SERVER_OVERHEAD_BYTES: u64 = 32 * MIB;
 const NODE_OVERHEAD_BYTES: u64 = 96 * MIB;
 /// By default, the largest request body is the machine's memory limit divided by this.
 const LIMIT_PER_BODY: u64 = 32;
+/// By default, one in this many connections may wait for a lock.
+const CONNECTIONS_PER_WAITER: u64 = 4;
 /// The default connection limit allows one connection for this many bytes of the memory limit. That is several times
 /// what an idle connection takes.
 const LIMIT_PER_CONNECTION: u64 = 64 << 10;
@@ -117,6 +119,10 @@ impl Config {
         set_if_auto(&mut limits.watches, watches);
         let connections = (machine.limit_bytes() / LIMIT_PER_CONNECTION).clamp(1, 20_000);
         set_if_auto(&mut self.connections, connections);
+        set_if_auto(
+            &mut limits.waiters,
+            self.connections / CONNECTIONS_PER_WAITER,
+        );
         let background = (machine.cpus / 2 + 1)
             .min(self.memory_bytes / MEMORY_PER_BACKGROUND_THREAD)
             .clamp(MIN_BACKGROUND_THREADS, MAX_BACKGROUND_THREADS);

@@ -270,13 +270,14 @@ settings! {
     "dialects.value_bytes" "FIRN_DIALECTS_VALUE_BYTES" "--dialects-value-bytes" "SIZE" "1KiB"
         "Maximum value size in the v1-raw dialect."
         dialects.value_bytes bytes;
-    "changefeed.bytes" "FIRN_CHANGEFEED_BYTES" "--changefeed-bytes" "SIZE" "64MiB"
-        "Size of the log retained so that watches can resume, beyond what recovery needs. 0 retains none. In a \
-         cluster, at most half of cluster.log_bytes is certain to be retained."
-        changefeed_bytes bytes;
-    "changefeed.age" "FIRN_CHANGEFEED_AGE" "--changefeed-age" "DURATION" "10m"
-        "Maximum age of the log retained for watches, within changefeed.bytes."
-        changefeed_age time;
+    "changefeed.bytes" "FIRN_CHANGEFEED_BYTES" "--changefeed-bytes" "SIZE" "auto"
+        "Size of the log retained so that watches can resume, beyond what recovery needs. 0 retains none. auto is \
+         64MiB, and up to 5 % of the disk while the store is watched."
+        changefeed_bytes bytes_or_auto;
+    "changefeed.age" "FIRN_CHANGEFEED_AGE" "--changefeed-age" "DURATION" "auto"
+        "Maximum age of the log retained for watches, within changefeed.bytes. auto is 10m, and 1h while the store \
+         is watched."
+        changefeed_age time_or_auto;
     "backup.to" "FIRN_BACKUP_TO" "--backup-to" "DESTINATION" ""
         "Destination for continuous backups: a directory, s3://bucket/path, gs://bucket/path or \
          az://container/path. Each store needs its own destination. All nodes of a cluster use the same one."
@@ -381,6 +382,10 @@ settings! {
         "Maximum number of open watches. Further ones are rejected as overloaded. auto is one for each MiB in about \
          3/8 of the process's memory limit, at most 1000."
         limits.watches count_or_auto;
+    "limits.waiters" "FIRN_LIMITS_WAITERS" "--limits-waiters" "COUNT" "auto"
+        "Maximum number of puts that wait for a lock. Further ones are tried once. auto is a quarter of \
+         limits.connections."
+        limits.waiters count_or_auto;
     "limits.write_delay" "FIRN_LIMITS_WRITE_DELAY" "--limits-write-delay" "DURATION" "5s"
         "Maximum time that a write stall or a slow disk may delay writes before they are rejected as overloaded."
         write_delay time;
@@ -572,6 +577,9 @@ kinds! {
         },
         |compression| format!("{compression:?}").to_lowercase();
     time Duration, duration::parse, |time| duration::print(*time);
+    time_or_auto Option<Duration>,
+        |text| if text == "auto" { Ok(None) } else { duration::parse(text).map(Some) },
+        |time| time.map_or("auto".into(), duration::print);
     durability_level Durability,
         |text| match text {
             "sync" => Ok(Durability::Sync),

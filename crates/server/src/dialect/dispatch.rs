@@ -17,6 +17,7 @@ use crate::dialect::{
 use crate::http::body::Upload;
 use crate::http::request::Request;
 use crate::http::route::Target;
+use crate::http::subject::Keys;
 use crate::http::{Reply, RequestHandler, coding, discard_body, problem, rate};
 use crate::net::timeouts::Activity;
 
@@ -90,6 +91,10 @@ impl DialectHandler {
             Ok(handler) => (handler.as_deref().unwrap_or(frontend), Ok(())),
             Err(error) => (frontend, Err(error.clone())),
         };
+        if identified.is_ok() && !is_open {
+            running.set_caller(handler.service.caller());
+            running.set_subject(&self.namespace, Keys::InUri);
+        }
         let mut call = Call {
             frontend: handler,
             dialect_handler: self,

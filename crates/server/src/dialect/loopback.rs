@@ -44,6 +44,7 @@ impl Loopback {
             body_bytes: 64 << 10,
             // A watch never ends, so `exchange` would hang.
             watches: 0,
+            waiters: 0,
             ..Limits::default()
         };
         let parts = Parts {

@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 use firn_service::error::{Error, Result};
+use firn_service::expiry::Expiry as ServiceExpiry;
 use firn_service::range::Range;
-use firn_service::request::batch::{Action, KvBatch, Op};
+use firn_service::request::batch::{Action, Append, Encoding, KvBatch, Op};
+use firn_service::request::kv::ValueType;
 use firn_service::{IdempotencyKey, Service};
 
 use crate::grpc::kv;
 use crate::grpc::proto::batch_request::op::Kind;
-use crate::grpc::proto::batch_request::{Op as ProtoOp, expire, put};
+use crate::grpc::proto::batch_request::{Op as ProtoOp, Put, expire, put};
 use crate::grpc::proto::multi_get_response::Found;
 use crate::grpc::proto::put_request::Expiry;
 use crate::grpc::proto::{BatchRequest, BatchResponse, Entry};
@@ -49,6 +51,14 @@ pub(crate) async fn batch(
     })
 }
 
+fn expiry_of(service: &Service, put: &Put) -> Result<Option<ServiceExpiry>> {
+    let requested = put.expiry.map(|requested| match requested {
+        put::Expiry::TtlMs(ms) => Expiry::TtlMs(ms),
+        put::Expiry::ExpiresAtMs(ms) => Expiry::ExpiresAtMs(ms),
+    });
+    kv::expiry(service, requested)
+}
+
 pub(super) fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
     let condition = kv::condition(op.condition)?;
     let namespace = (!op.namespace.is_empty()).then_some(op.namespace);
@@ -59,12 +69,25 @@ pub(super) fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
     };
     let (key, action) = match kind {
         Kind::Put(it) => {
-            let requested = it.expiry.map(|requested| match requested {
-                put::Expiry::TtlMs(ms) => Expiry::TtlMs(ms),
-                put::Expiry::ExpiresAtMs(ms) => Expiry::ExpiresAtMs(ms),
-            });
-            let expiry = kv::expiry(service, requested)?;
+            let expiry = expiry_of(service, &it)?;
             (it.key, kv::value_type(&it.r#type)?.put(it.value, expiry))
+        }
+        Kind::Append(it) => {
+            let put = it
+                .put
+                .ok_or_else(|| Error::invalid("append: put is required"))?;
+            let encoding = match it.encoding.as_str() {
+                "" => Encoding::default(),
+                name => Encoding::parse(name)?,
+            };
+            let entry = Box::new(Append {
+                encoding,
+                expiry: expiry_of(service, &put)?,
+                is_document: kv::value_type(&put.r#type)? == ValueType::Document,
+                prefix: put.key,
+                value: put.value,
+            });
+            (it.key, Action::Append { entry })
         }
         Kind::Expire(it) => {
             let requested = match it.expiry {
@@ -87,6 +110,7 @@ pub(super) fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
         Kind::Delete(it) => (it.key, Action::Delete),
         Kind::Get(it) => (it.key, Action::Get),
         Kind::Check(it) => (it.key, Action::Check),
+        Kind::CheckValue(it) => (it.key, Action::CheckValue { value: it.value }),
         Kind::CheckRange(it) => {
             return Op::check_range(&it.fingerprint, namespace.as_deref(), condition);
         }

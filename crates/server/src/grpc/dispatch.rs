@@ -71,6 +71,7 @@ impl GrpcFrontend {
                 _ => frontend.identify(&parts.headers, &client).await?,
             };
             let frontend = identified.as_ref().unwrap_or(frontend);
+            running.set_caller(frontend.service.caller());
             method.requirement.check(frontend.service.caller())?;
             if method.requirement != Requirement::Open {
                 let action = match method.op {
@@ -189,7 +190,8 @@ impl GrpcFrontend {
             Dispatch::Get => call.unary(|request| kv::get(frontend, request)).await,
             Dispatch::Put => {
                 let key = call.idempotency_key();
-                call.unary(|request| kv::put(frontend, request, key)).await
+                call.unary(|request| kv::put(frontend, request, key, running))
+                    .await
             }
             Dispatch::Boxed(run) | Dispatch::LongLived(run) => run(frontend, call).await,
             Dispatch::Reflection(_) => {

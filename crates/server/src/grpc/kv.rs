@@ -9,6 +9,7 @@ use firn_engine::Durability as EngineDurability;
 use firn_service::error::{Error, Result};
 use firn_service::expiry::{Expiry as ServiceExpiry, checked_expiry};
 use firn_service::range::{Range, end_after};
+use firn_service::request::batch::Wait;
 use firn_service::request::kv::{Condition, Content, ValueType, Write, WriteOptions};
 use firn_service::{Consistency, DEFAULT_NAMESPACE, IdempotencyKey, Service};
 
@@ -21,6 +22,7 @@ use crate::grpc::proto::{
     KeyRange, MultiGetRequest, MultiGetResponse, PutRequest, PutResponse,
 };
 use crate::http::RequestHandler;
+use crate::http::request::Request;
 
 /// Maps an empty name to the default namespace.
 pub(crate) fn namespace(name: &str) -> &str {
@@ -171,8 +173,14 @@ pub(crate) async fn put(
     frontend: &RequestHandler,
     request: PutRequest,
     key: Result<Option<IdempotencyKey>>,
+    running: &Request,
 ) -> Result<PutResponse> {
     let service = &frontend.service;
+    let wait = Wait::from_fields(
+        request.wait_ms.map(Duration::from_millis),
+        request.waited_ms.map(Duration::from_millis),
+    )?;
+    running.set_wait(wait);
     let write = Write {
         key: request.key,
         value: Some(request.value),
@@ -183,11 +191,13 @@ pub(crate) async fn put(
     let options = WriteOptions {
         value_type: value_type(&request.r#type)?,
         idempotency_key: key?,
+        wait,
     };
     let done = service
         .write_with(namespace(&request.namespace), write, options)
         .await?;
     Ok(PutResponse {
+        waited_ms: done.waited_ms,
         version: done.version,
         durability: durability_to_proto(done.durability),
     })

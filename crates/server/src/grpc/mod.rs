@@ -27,6 +27,7 @@ pub mod loopback;
 mod range;
 mod status;
 mod streaming;
+mod subject;
 mod table;
 mod unary;
 mod watch;
@@ -66,6 +67,7 @@ use tonic::Status;
 use tonic::body::Body as TonicBody;
 use tonic::codegen::{BoxFuture, Service as _};
 
+use crate::grpc::subject::Described;
 use crate::grpc::unary::CallBody;
 use crate::http::body::ReplyBody;
 use crate::http::request::Request;
@@ -160,7 +162,7 @@ impl BufferedCall<'_> {
     /// Decodes the request, runs the handler and encodes its response.
     async fn unary<M, R, F, Fut>(self, handler: F) -> Reply
     where
-        M: Message + Default + 'static,
+        M: Message + Default + Described + 'static,
         R: Message,
         F: FnOnce(M) -> Fut,
         Fut: Future<Output = Result<R>>,
@@ -172,7 +174,7 @@ impl BufferedCall<'_> {
         } else {
             Box::pin(self.core.parse(bytes, read)).await
         };
-        let request = match read {
+        let request: M = match read {
             Ok(Ok(request)) => request,
             Ok(Err(invalid)) => {
                 self.running.set_code(Code::InvalidArgument.name());
@@ -183,6 +185,7 @@ impl BufferedCall<'_> {
                 return status::from_error(&error).into_http();
             }
         };
+        request.describe(self.running);
         match handler(request).await {
             Ok(answer) => {
                 self.running.set_code("ok");

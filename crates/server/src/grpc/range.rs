@@ -28,6 +28,7 @@ use crate::grpc::{BufferedCall, Reply, kv};
 use crate::http::RequestHandler;
 use crate::http::filling::Filling;
 use crate::http::request::Request;
+use crate::http::subject::Keys;
 
 /// Target size of a message. A single entry may exceed it.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -63,7 +64,7 @@ impl ResponseStream for Chunks {
         request: RangeRequest,
         running: Arc<Request>,
     ) -> Result<Response<Self>> {
-        let scan = open(frontend, request).await?;
+        let scan = open(frontend, request, &running).await?;
         // Counted as cancelled unless the stream reaches its end.
         running.set_code("cancelled");
         let state = fill(Box::new(scan), &running);
@@ -75,7 +76,11 @@ impl ResponseStream for Chunks {
     }
 }
 
-async fn open(frontend: &RequestHandler, request: RangeRequest) -> Result<RangeScan<ProtoSink>> {
+async fn open(
+    frontend: &RequestHandler,
+    request: RangeRequest,
+    running: &Request,
+) -> Result<RangeScan<ProtoSink>> {
     let consistency = kv::consistency(request.consistency)?;
     let query = RangeQuery {
         namespace: kv::namespace(&request.namespace).to_owned(),
@@ -85,12 +90,14 @@ async fn open(frontend: &RequestHandler, request: RangeRequest) -> Result<RangeS
         limit: request.limit,
         max_bytes: request.max_bytes,
         cursor: (!request.cursor.is_empty()).then_some(request.cursor),
+        both_ways: request.both_ways,
         consistency,
         snapshot: request.snapshot,
         count_only: request.count_only,
         fingerprint: request.fingerprint,
         ..RangeQuery::default()
     };
+    running.set_subject(&query.namespace, Keys::of_range(&query.range));
     frontend.service.stream(query, ProtoSink::default()).await
 }
 
@@ -99,6 +106,7 @@ fn summary(scan: &RangeScan<ProtoSink>) -> RangeResponse {
     RangeResponse {
         entries: Vec::new(),
         next_cursor: scan.next_cursor().unwrap_or_default().to_owned(),
+        previous_cursor: scan.previous_cursor().unwrap_or_default().to_owned(),
         count: scan.query().count_only.then(|| scan.count()),
         snapshot: scan.snapshot_id().unwrap_or_default(),
         watch_token: scan.watch_token().unwrap_or_default().to_owned(),

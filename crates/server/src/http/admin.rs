@@ -4,11 +4,13 @@ use std::sync::atomic::Ordering;
 
 use firn_api::code::Code;
 use firn_api::compactions::CompactionsReply;
+use firn_api::history::SlowRequestBody;
 use firn_api::http::{CheckpointBody, CheckpointReply, NamespacesReply, Object};
 use firn_api::status::StatusReply;
-use firn_service::DEFAULT_NAMESPACE;
 use firn_service::access::Right;
 use firn_service::error::{Error, Result};
+use firn_service::traffic::slow_log::SlowEntry;
+use firn_service::{Core, DEFAULT_NAMESPACE};
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
@@ -184,11 +186,38 @@ pub(crate) async fn history(frontend: &RequestHandler, query: Option<&str>) -> R
     Params::parse(query, &[])?;
     let backups = frontend.metrics.backups.as_ref();
     let mut history = frontend.metrics.history.read();
+    history.base.slow = slow_requests(&frontend.core);
     history.base.trees = frontend.service.trees().await?;
     history.base.backup = backups.map(|backups| backups.status().body());
     history.restore_point = backups.and_then(|backups| backups.restore_point());
     history.protected_until_ms = backups.and_then(|backups| backups.status().protected_until_ms);
     Ok(json(StatusCode::OK, &history))
+}
+
+/// The newest entries of the slow log.
+fn slow_requests(core: &Core) -> Vec<SlowRequestBody> {
+    const MAX_ENTRIES: usize = 200;
+    let body_of = |entry: &SlowEntry| SlowRequestBody {
+        at_ms: entry.at_ms,
+        proto: entry.request.proto.into(),
+        op: entry.request.op.into(),
+        code: entry.request.code.into(),
+        path: entry.request.path.clone(),
+        took_ms: u64::try_from(entry.request.took.as_millis()).unwrap_or(u64::MAX),
+        user: entry.request.user.clone(),
+        address: entry.request.address.clone(),
+        request: entry.request.text(),
+    };
+    let slow_log = &core.store().traffic.slow_log;
+    slow_log.with(|entries| entries.iter().take(MAX_ENTRIES).map(body_of).collect())
+}
+
+/// `GET /v1/admin/top`.
+pub(crate) async fn top(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
+    const DEFAULT_ROWS: u64 = 20;
+    let limit = Params::parse(query, &["limit"])?.number("limit")?;
+    let limit = usize::try_from(limit.unwrap_or(DEFAULT_ROWS)).unwrap_or(usize::MAX);
+    Ok(json(StatusCode::OK, &frontend.service.top(limit).await?))
 }
 
 /// `GET /v1/status`.

@@ -5,7 +5,7 @@ use firn_api::code::Code;
 use firn_api::http::{DOCUMENT_TYPE, KeyRef, MgetBody, push_typed_entry};
 use firn_api::text::{self, Enc};
 use firn_service::error::{Error, Result};
-use firn_service::request::batch::{BatchWritten, KvBatch};
+use firn_service::request::batch::{BatchWritten, KvBatch, Op};
 use firn_service::request::kv::Content;
 use firn_service::{Core, durability_name};
 use http::StatusCode;
@@ -15,6 +15,8 @@ use crate::http::batch_body::parse_ops;
 use crate::http::body::Upload;
 use crate::http::items::Form;
 use crate::http::query::Params;
+use crate::http::request::Request;
+use crate::http::subject::Keys;
 use crate::http::transaction::contender_of;
 use crate::http::write_headers::{
     ATTEMPT_PARAMETER, KEY_PARAMETER, key_or_first_attempt, refuse_conditions,
@@ -32,13 +34,28 @@ pub(crate) async fn batch(
     ns: &str,
     parts: &Parts,
     body: &mut Upload,
+    running: &Request,
 ) -> Result<Reply> {
-    let allowed_params = ["durability", KEY_PARAMETER, ATTEMPT_PARAMETER];
+    let allowed_params = [
+        "durability",
+        "wait",
+        "waited",
+        KEY_PARAMETER,
+        ATTEMPT_PARAMETER,
+    ];
     let params = Params::parse(parts.uri.query(), &allowed_params)?;
     let durability = params.durability(&frontend.service)?;
     refuse_conditions(&parts.headers)?;
     let key = key_or_first_attempt(&parts.headers, &params)?;
     let (ops, _reservation) = frontend.parse_body(body, Form::Batch, parse_ops).await?;
+    running.set_subject(ns, Keys::listed(ops.first().map(Op::first_key), ops.len()));
+    if let Some(wait) = params.wait()? {
+        running.set_wait(Some(wait));
+        let done = frontend
+            .service
+            .apply_when_free(ns, ops, durability, key, wait);
+        return reply_to(frontend, done.await?).await;
+    }
     let precedence = frontend.core.precedence();
     let commit = match contender_of(&parts.headers) {
         Some(contender) => Some(
@@ -55,7 +72,10 @@ pub(crate) async fn batch(
     if let Some(commit) = commit {
         precedence.settle(commit, done.as_ref().err());
     }
-    let done = done?;
+    reply_to(frontend, done?).await
+}
+
+async fn reply_to(frontend: &RequestHandler, done: BatchWritten) -> Result<Reply> {
     let last = done.versions.iter().flatten().max().copied();
     let durability = done.durability;
     let bytes = done
@@ -88,6 +108,10 @@ pub(super) fn render_batch(done: &BatchWritten) -> Vec<u8> {
     });
     out.extend_from_slice(b",\"durability\":");
     text::push_json_string(&mut out, durability_name(done.durability));
+    if let Some(waited_ms) = done.waited_ms {
+        out.extend_from_slice(b",\"waited_ms\":");
+        text::push_number(&mut out, waited_ms);
+    }
     if !done.results.is_empty() {
         out.extend_from_slice(b",\"results\":");
         push_list(&mut out, &done.results, |out, (key, found)| {
@@ -128,6 +152,7 @@ pub(crate) async fn mget(
     ns: &str,
     query: Option<&str>,
     body: &mut Upload,
+    running: &Request,
 ) -> Result<Reply> {
     let params = Params::parse(query, &["consistency", "enc", "at"])?;
     let consistency = params.consistency()?;
@@ -143,6 +168,10 @@ pub(crate) async fn mget(
         .collect()
     };
     let (keys, _reservation) = frontend.json_body(body, decode).await?;
+    running.set_subject(
+        ns,
+        Keys::listed(keys.first().map(|key| &key[..]), keys.len()),
+    );
     let found = match params.text("at")? {
         None => frontend.service.multi_get(ns, &keys, consistency).await?,
         Some(id) => frontend.service.multi_get_at(ns, &keys, id).await?,

@@ -10,7 +10,7 @@ use firn_api::http::{Ttl, bytes_member};
 use firn_service::error::{Error, Result};
 use firn_service::expiry::{Expiry, checked_expiry};
 use firn_service::range::{Range, end_after};
-use firn_service::request::batch::{Action, Op};
+use firn_service::request::batch::{Action, Append, Encoding, Op};
 use firn_service::request::group::Call;
 use firn_service::request::kv::{Condition, ValueType};
 use firn_service::{Core, IdempotencyKey};
@@ -40,6 +40,7 @@ pub(super) struct Members<'a> {
     ttl: Option<Ttl>,
     expires_at_ms: Option<u64>,
     by: Option<Amount>,
+    encoding: Option<Text<'a>>,
     start: Option<Text<'a>>,
     start_b64: Option<Text<'a>>,
     end: Option<Text<'a>>,
@@ -54,6 +55,8 @@ pub(super) struct Members<'a> {
     if_absent: Option<bool>,
     if_exists: Option<bool>,
     if_version: Option<u64>,
+    if_value: Option<Text<'a>>,
+    if_value_b64: Option<Text<'a>>,
     /// Only in a group.
     idempotency_key: Option<Text<'a>>,
     /// Only in a group.
@@ -139,18 +142,12 @@ impl Members<'_> {
     fn take_action(&mut self, core: &Core, body: &Bytes) -> Result<Action> {
         Ok(match &*self.op {
             "put" => {
-                let value = take_shared(body, "value", &mut self.value, &mut self.value_b64)?;
-                let value = value.ok_or_else(|| self.missing("value or value_b64"))?;
-                let value_type = self
-                    .r#type
-                    .take()
-                    .as_deref()
-                    .map(ValueType::parse)
-                    .transpose()?;
-                value_type
-                    .unwrap_or_default()
-                    .put(value, self.take_expiry(core)?)
+                let (value, value_type) = self.take_value(body)?;
+                value_type.put(value, self.take_expiry(core)?)
             }
+            "append" => Action::Append {
+                entry: Box::new(self.take_append(core, body)?),
+            },
             "expire" => match self.take_expiry(core)? {
                 None => return Err(self.missing("ttl or expires_at_ms")),
                 expiry => Action::SetExpiry { expiry },
@@ -164,13 +161,38 @@ impl Members<'_> {
             },
             "delete" => Action::Delete,
             "get" => Action::Get,
-            "check" => Action::Check,
+            "check" => {
+                match take_shared(body, "if_value", &mut self.if_value, &mut self.if_value_b64)? {
+                    Some(value) => Action::CheckValue { value },
+                    None => Action::Check,
+                }
+            }
             other => {
                 return Err(Error::invalid(format!(
                     "op {other:?} is not one of put, delete, delete_range, check, check_range, get, increment, \
-                     expire, persist"
+                     append, expire, persist"
                 )));
             }
+        })
+    }
+
+    fn take_value(&mut self, body: &Bytes) -> Result<(Bytes, ValueType)> {
+        let value = take_shared(body, "value", &mut self.value, &mut self.value_b64)?;
+        let value = value.ok_or_else(|| self.missing("value or value_b64"))?;
+        let value_type = self.r#type.take().as_deref().map(ValueType::parse);
+        Ok((value, value_type.transpose()?.unwrap_or_default()))
+    }
+
+    fn take_append(&mut self, core: &Core, body: &Bytes) -> Result<Append> {
+        let prefix = take_shared(body, "prefix", &mut self.prefix, &mut self.prefix_b64)?;
+        let encoding = self.encoding.take().as_deref().map(Encoding::parse);
+        let (value, value_type) = self.take_value(body)?;
+        Ok(Append {
+            prefix: prefix.ok_or_else(|| self.missing("prefix or prefix_b64"))?,
+            encoding: encoding.transpose()?.unwrap_or_default(),
+            value,
+            is_document: value_type == ValueType::Document,
+            expiry: self.take_expiry(core)?,
         })
     }
 
@@ -236,6 +258,11 @@ impl Members<'_> {
             ("type", self.r#type.is_some()),
             ("expiry", self.ttl.is_some() || self.expires_at_ms.is_some()),
             ("by", self.by.is_some()),
+            ("encoding", self.encoding.is_some()),
+            (
+                "if_value",
+                self.if_value.is_some() || self.if_value_b64.is_some(),
+            ),
             (
                 "start, end or prefix",
                 bounds.into_iter().any(Option::is_some),

@@ -512,6 +512,7 @@ pub(crate) fn push_summary(out: &mut Vec<u8>, scan: &RangeScan<JsonSink>) {
         None => out.extend_from_slice(b"null"),
     }
     for (name, value) in [
+        ("previous_cursor", scan.previous_cursor()),
         ("snapshot", scan.snapshot_id().as_deref()),
         ("watch_token", scan.watch_token()),
         ("fingerprint", scan.fingerprint().as_deref()),

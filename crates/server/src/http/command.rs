@@ -19,6 +19,8 @@ use crate::http::body::Upload;
 use crate::http::items::Form;
 use crate::http::problem::invalid_json;
 use crate::http::query::Params;
+use crate::http::request::Request;
+use crate::http::subject::Keys;
 use crate::http::write_headers::{KEY_PARAMETER, idempotency_key, refuse_conditions};
 use crate::http::{Reply, RequestHandler, json_bytes};
 
@@ -28,6 +30,7 @@ pub(crate) async fn command(
     ns: &str,
     parts: &Parts,
     body: &mut Upload,
+    running: &Request,
 ) -> Result<Reply> {
     let params = Params::parse(parts.uri.query(), &[KEY_PARAMETER])?;
     refuse_conditions(&parts.headers)?;
@@ -35,6 +38,12 @@ pub(crate) async fn command(
     let parse = |_: &Core, text: &Bytes| parse_commands(text);
     let ((is_single, commands), _reservation) =
         frontend.parse_body(body, Form::Commands, parse).await?;
+    running.set_subject(
+        ns,
+        commands
+            .first()
+            .map_or(Keys::None, |words| Keys::of_command(words)),
+    );
     let replies = frontend
         .for_commands()
         .command_with(ns, &commands, key)

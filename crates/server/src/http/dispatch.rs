@@ -27,6 +27,7 @@ use crate::http::hints::Hints;
 use crate::http::query::Params;
 use crate::http::request::Request;
 use crate::http::route::{ShardRoute, Target, not_found};
+use crate::http::subject::Keys;
 use crate::http::{
     HttpFrontend, Reply, RequestHandler, admin, batch, cluster, coding, command, console,
     discard_body, empty, group, json, key_of, kv, openapi, permissions, problem, range, rate,
@@ -50,6 +51,7 @@ fn action_of(target: Target<'_>) -> Option<Action> {
         | Target::Claim => None,
         Target::Stats
         | Target::History
+        | Target::Top
         | Target::Verify
         | Target::Promote
         | Target::Demote
@@ -124,7 +126,7 @@ impl RequestHandler {
         // The pacer must also learn of clients that are refused, or that leave while their requests run.
         if code == Code::Overloaded.name() {
             Cancellation::current().record_departure();
-        } else if took >= MIN_GIVE_UP_TIME {
+        } else if took >= MIN_GIVE_UP_TIME && !running.is_long_lived() {
             notice_departure();
         }
         if !discard_body(parts, body, code).await {
@@ -217,6 +219,7 @@ impl RequestHandler {
         let identified = self.identify(&parts.headers, client).await?;
         running.authenticated();
         let handler = identified.as_deref().unwrap_or(self);
+        running.set_caller(handler.service.caller());
         if let Some(need) = need {
             need.check(handler.service.caller())?;
         }
@@ -278,11 +281,14 @@ impl RequestHandler {
             return Ok(reply);
         }
         let query = parts.uri.query();
+        if let Target::Key { ns, .. } | Target::Range { ns } = target {
+            running.set_subject(&namespace(ns)?, Keys::InUri);
+        }
         match target {
             Target::Key { ns, key } => {
                 let ns = namespace(ns)?;
                 match parts.method {
-                    Method::PUT => kv::put(self, &ns, key, parts, body).await,
+                    Method::PUT => kv::put(self, &ns, key, parts, body, running).await,
                     Method::DELETE => kv::delete(self, &ns, key, parts).await,
                     _ => kv::get(self, &ns, key, parts).await,
                 }
@@ -291,12 +297,14 @@ impl RequestHandler {
                 range::delete(self, &namespace(ns)?, parts).await
             }
             Target::Range { ns } => range::get(self, &namespace(ns)?, parts).await,
-            Target::Batch { ns } => batch::batch(self, &namespace(ns)?, parts, body).await,
+            Target::Batch { ns } => batch::batch(self, &namespace(ns)?, parts, body, running).await,
             Target::Group { ns } => {
                 Box::pin(group::group(self, &namespace(ns)?, parts, body, running)).await
             }
-            Target::Mget { ns } => batch::mget(self, &namespace(ns)?, query, body).await,
-            Target::Command { ns } => command::command(self, &namespace(ns)?, parts, body).await,
+            Target::Mget { ns } => batch::mget(self, &namespace(ns)?, query, body, running).await,
+            Target::Command { ns } => {
+                command::command(self, &namespace(ns)?, parts, body, running).await
+            }
             Target::Watch { ns } => {
                 running.set_long_lived();
                 let ns = ns.map(|ns| namespace(Some(ns))).transpose()?;
@@ -320,6 +328,7 @@ impl RequestHandler {
             Target::Verify => admin::verify(self, query).await,
             Target::Stats => admin::stats(self, query).await,
             Target::History => admin::history(self, query).await,
+            Target::Top => admin::top(self, query).await,
             Target::Status => admin::status(self, query).await,
             Target::Console { file } => console::answer(file),
             Target::ConsolePermissions => permissions::answer(self).await,
@@ -440,6 +449,7 @@ fn redirect(frontend: &HttpFrontend, parts: &Parts, target: Target<'_>) -> Resul
             | Target::OpenApi
             | Target::Stats
             | Target::History
+            | Target::Top
             | Target::Status
             | Target::Console { .. }
             | Target::ConsolePermissions

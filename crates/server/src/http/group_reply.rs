@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use crate::http::RequestHandler;
 use crate::http::body::Chunks;
 use crate::http::request::Request;
+use crate::http::subject::Keys;
 use crate::telemetry::metrics::Metrics;
 
 /// Encodes outcomes as a piece of the reply.
@@ -106,7 +107,14 @@ impl GroupReply {
         group: CallGroup,
         render: impl Fn(&[Outcome], Position) -> Bytes + Send + 'static,
     ) -> Self {
-        running.set_counted_by_calls();
+        running.set_counted_by_calls(group.calls.len());
+        let first_key = group
+            .calls
+            .iter()
+            .flatten()
+            .next()
+            .map(|call| call.op.first_key());
+        running.set_subject(&group.namespace, Keys::listed(first_key, group.calls.len()));
         Self {
             core: frontend.core.clone(),
             metrics: Arc::clone(&frontend.metrics),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use firn_api::code::Code;
-use firn_api::http::{KV_EXPIRES_AT, PREFER};
+use firn_api::http::{KV_EXPIRES_AT, KV_WAITED, PREFER};
 use firn_service::error::{Error, Result};
 use firn_service::expiry::checked_expiry;
 use firn_service::request::kv::{Condition, ValueType, Write, WriteOptions};
@@ -15,6 +15,7 @@ use http::{HeaderValue, StatusCode};
 use crate::http::body::{ReplyBody, Upload, receive};
 use crate::http::problem::etag;
 use crate::http::query::Params;
+use crate::http::request::Request;
 use crate::http::write_headers::{ATTEMPT_PARAMETER, KEY_PARAMETER, key_or_first_attempt};
 use crate::http::{Reply, RequestHandler, add_consistency, empty, key_of, written};
 
@@ -89,6 +90,7 @@ pub(crate) async fn put(
     raw: &str,
     parts: &Parts,
     body: &mut Upload,
+    running: &Request,
 ) -> Result<Reply> {
     let allowed_params = [
         "ttl",
@@ -96,6 +98,8 @@ pub(crate) async fn put(
         "durability",
         "key_enc",
         "type",
+        "wait",
+        "waited",
         KEY_PARAMETER,
         ATTEMPT_PARAMETER,
     ];
@@ -111,6 +115,7 @@ pub(crate) async fn put(
     let options = WriteOptions {
         value_type: value_type(&params, parts, condition)?,
         idempotency_key: key_or_first_attempt(&parts.headers, &params)?,
+        wait: params.wait()?,
     };
     let key = key_of(raw, params.keys_are_base64()?)?;
     firn_service::limits::key(frontend.service.store().limits(), &key)?;
@@ -133,6 +138,7 @@ pub(crate) async fn put(
         condition,
         durability,
     };
+    running.set_wait(options.wait);
     let done = frontend.service.write_with(ns, write, options).await?;
     let created = condition == Some(Condition::Absent);
     let status = if created {
@@ -142,6 +148,9 @@ pub(crate) async fn put(
     };
     let mut reply = written(empty(status), done.version, done.durability);
     reply.headers_mut().insert(ETAG, etag(done.version));
+    if let Some(waited_ms) = done.waited_ms {
+        reply.headers_mut().insert(KV_WAITED, waited_ms.into());
+    }
     Ok(reply)
 }
 

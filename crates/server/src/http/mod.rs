@@ -37,6 +37,7 @@ pub(crate) mod request;
 pub(crate) mod route;
 mod routing;
 mod shards;
+pub(crate) mod subject;
 mod transaction;
 mod users;
 mod watch;

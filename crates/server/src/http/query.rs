@@ -10,6 +10,7 @@ use firn_api::{duration, size, text};
 use firn_engine::Durability;
 use firn_service::error::{Error, Result};
 use firn_service::range::{Range, end_after};
+use firn_service::request::batch::Wait;
 use firn_service::{Consistency, Core};
 
 /// The parameters of a request.
@@ -124,6 +125,12 @@ impl<'a> Params<'a> {
 
     pub(crate) fn ttl(&self) -> Result<Option<Duration>> {
         self.parsed("ttl", duration::parse)
+    }
+
+    /// `wait` and `waited`.
+    pub(crate) fn wait(&self) -> Result<Option<Wait>> {
+        let wait = self.parsed("wait", duration::parse)?;
+        Wait::from_fields(wait, self.parsed("waited", duration::parse)?)
     }
 
     /// The durability asked for, or the server's default.

@@ -1,17 +1,26 @@
 //! Tracks a request from its headers to the end of its reply, for metrics and logs.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use firn_api::code::Code;
-use firn_service::Core;
+use firn_api::limits::MAX_NAMESPACE_BYTES;
 use firn_service::access::rate_limit::Client;
+use firn_service::request::batch::Wait;
+use firn_service::traffic::load::Load;
+use firn_service::traffic::slow_log::{MAX_WORD_BYTES, SlowRequest};
+use firn_service::{Caller, Core, DEFAULT_NAMESPACE};
 use http::Uri;
 
 use crate::http::calls::Listed;
+use crate::http::subject::Keys;
 use crate::net::timeouts::Activity;
 use crate::telemetry::metrics::Metrics;
+
+/// The label `op` of a put that may wait for its key.
+const WAIT_OP: &str = "wait";
 
 /// Records the request on drop, which happens when the reply has been sent or the client has disconnected.
 #[derive(derive_more::Debug)]
@@ -34,8 +43,13 @@ struct Outcome {
     client_wait: Duration,
     /// The server's processing time. `None` until the reply starts.
     processing_time: Option<Duration>,
-    /// Whether the request is a group. The metrics then count each of its calls instead of the request.
-    is_counted_by_calls: bool,
+    /// The number of calls, if the request is a group. The metrics then count each of them instead of the request.
+    calls: Option<usize>,
+    /// `None` until the caller is known.
+    caller: Option<Caller>,
+    /// Empty if the request concerns none.
+    namespace: Cow<'static, str>,
+    keys: Keys,
     listed: Option<Listed>,
 }
 
@@ -58,7 +72,10 @@ impl Request {
             is_long_lived: false,
             client_wait: Duration::ZERO,
             processing_time: None,
-            is_counted_by_calls: false,
+            calls: None,
+            caller: None,
+            namespace: Cow::Borrowed(""),
+            keys: Keys::None,
             listed: None,
         };
         Arc::new(Self {
@@ -87,8 +104,37 @@ impl Request {
         self.activity.client()
     }
 
-    pub(crate) fn set_counted_by_calls(&self) {
-        self.lock().is_counted_by_calls = true;
+    pub(crate) fn set_counted_by_calls(&self, calls: usize) {
+        self.lock().calls = Some(calls);
+    }
+
+    pub(crate) fn set_caller(&self, caller: &Caller) {
+        self.lock().caller = Some(caller.clone());
+    }
+
+    /// Records what the request concerns, for the slow log and the load by namespace.
+    pub(crate) fn set_subject(&self, namespace: &str, keys: Keys) {
+        let mut outcome = self.lock();
+        outcome.namespace = match namespace {
+            DEFAULT_NAMESPACE => Cow::Borrowed(DEFAULT_NAMESPACE),
+            name => name[..name.floor_char_boundary(MAX_NAMESPACE_BYTES as usize)]
+                .to_owned()
+                .into(),
+        };
+        outcome.keys = keys;
+    }
+
+    /// Records that the request may wait for a key. That is no slowness, and it ends if the client disconnects.
+    pub(crate) fn set_wait(&self, wait: Option<Wait>) {
+        if wait.is_some_and(|wait| !wait.limit.is_zero()) {
+            self.set_op(WAIT_OP);
+            self.set_long_lived();
+            self.activity.wait_started();
+        }
+    }
+
+    pub(crate) fn is_long_lived(&self) -> bool {
+        self.lock().is_long_lived
     }
 
     /// Keeps the request in the list of running requests, which clients probe, until its reply has ended.
@@ -159,40 +205,87 @@ impl Request {
     }
 }
 
-impl Drop for Request {
-    fn drop(&mut self) {
-        let Outcome {
+impl Request {
+    #[cold]
+    fn log_as_slow(&self, outcome: &mut Outcome, took: Duration) {
+        let Outcome { op, code, .. } = *outcome;
+        let mut words = vec![op.into()];
+        if !outcome.namespace.is_empty() {
+            words.push(format!("namespace={}", outcome.namespace).into());
+        }
+        words.extend(std::mem::take(&mut outcome.keys).into_words(&self.uri));
+        let path = self.uri.path();
+        let slow = SlowRequest {
+            proto: self.proto,
             op,
             code,
-            is_long_lived,
-            processing_time,
-            is_counted_by_calls,
-            ..
-        } = *self.lock();
-        let elapsed = processing_time.unwrap_or_else(|| self.now().saturating_sub(self.begin));
-        if !is_counted_by_calls {
-            self.metrics.request(self.proto, op, code, elapsed);
-        }
-        self.metrics.in_flight.dec();
-        let took_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-        if elapsed >= self.slow && !is_long_lived {
-            let path = self.uri.path();
-            match self.metrics.slow_warnings.take(self.now()) {
-                Some(0) => tracing::warn!(op, code, path, took_ms, "slow request"),
-                Some(skipped) => tracing::warn!(op, code, path, took_ms, skipped, "slow request"),
-                None => tracing::debug!(op, code, path, took_ms, "slow request"),
+            took,
+            user: outcome.caller.as_ref().map_or("", Caller::name).to_owned(),
+            address: self.activity.peer().to_string(),
+            connection: String::new(),
+            path: path[..path.floor_char_boundary(MAX_WORD_BYTES)].to_owned(),
+            words,
+        };
+        let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+        let SlowRequest { user, address, .. } = &slow;
+        let request = slow.text();
+        match self.metrics.slow_warnings.take(self.now()) {
+            Some(skipped) => {
+                let skipped = (skipped > 0).then_some(skipped);
+                tracing::warn!(
+                    op,
+                    code,
+                    path,
+                    took_ms,
+                    user,
+                    address,
+                    request,
+                    skipped,
+                    "slow request"
+                );
             }
-            let history = &self.metrics.history;
-            history.record_slow(self.proto, op, code, path, elapsed);
-        } else {
-            let path = self.uri.path();
-            tracing::debug!(
+            None => tracing::debug!(
                 op,
                 code,
                 path,
-                took_us = elapsed.as_micros() as u64,
-                "request"
-            );
+                took_ms,
+                user,
+                address,
+                request,
+                "slow request"
+            ),
+        }
+        self.service.store().record_slow(slow);
+    }
+}
+
+impl Drop for Request {
+    fn drop(&mut self) {
+        let outcome = &mut *self.lock();
+        let Outcome { op, code, .. } = *outcome;
+        let now = self.now();
+        let elapsed = match outcome.processing_time {
+            _ if op == WAIT_OP => Duration::ZERO,
+            Some(time) => time,
+            None => now.saturating_sub(self.begin),
+        };
+        if outcome.calls.is_none() {
+            self.metrics.request(self.proto, op, code, elapsed);
+        }
+        self.metrics.in_flight.dec();
+        if let Some(caller) = &outcome.caller
+            && !outcome.namespace.is_empty()
+        {
+            let load = Load::new(outcome.calls.unwrap_or(1) as u64, elapsed);
+            let loads = &self.service.store().traffic.loads;
+            loads.add(caller.name(), &outcome.namespace, load, now);
+        }
+        if elapsed >= self.slow && !outcome.is_long_lived {
+            self.log_as_slow(outcome, elapsed);
+        } else {
+            let path = self.uri.path();
+            let took_us = elapsed.as_micros() as u64;
+            tracing::debug!(op, code, path, took_us, "request");
         }
         self.activity.idle();
     }

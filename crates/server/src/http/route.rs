@@ -54,6 +54,7 @@ pub(crate) enum Target<'a> {
     Verify,
     Stats,
     History,
+    Top,
     Status,
     Cluster,
     Claim,
@@ -126,6 +127,7 @@ impl<'a> Target<'a> {
                     "admin/verify" => Self::Verify,
                     "admin/stats" => Self::Stats,
                     "admin/history" => Self::History,
+                    "admin/top" => Self::Top,
                     "status" => Self::Status,
                     "cluster" => Self::Cluster,
                     "cluster/claim" => Self::Claim,
@@ -235,6 +237,7 @@ impl<'a> Target<'a> {
             Self::Namespaces
             | Self::Stats
             | Self::History
+            | Self::Top
             | Self::Status
             | Self::Console { .. }
             | Self::ConsolePermissions
@@ -257,6 +260,8 @@ impl<'a> Target<'a> {
             Self::Metrics => Requirement::Metrics,
             // A snapshot belongs to its user.
             Self::Snapshot { .. } => Requirement::Authenticated,
+            // It shows only what its user may see.
+            Self::Top => Requirement::Authenticated,
             // Each command or call checks its own permissions.
             Self::Command { .. } | Self::Group { .. } => Requirement::Authenticated,
             Self::OpenApi | Self::Namespaces | Self::Status | Self::ConsolePermissions => {
@@ -318,6 +323,7 @@ impl<'a> Target<'a> {
             Self::Verify => "verify",
             Self::Stats => "stats",
             Self::History => "history",
+            Self::Top => "top",
             Self::Status => "status",
             Self::Console { .. } | Self::ConsolePermissions => "console",
             Self::Cluster => "cluster",

@@ -18,7 +18,8 @@
 //! from an HTTP/1 client is buffered (`input_buffer`). The memory budget of watches can close such a connection sooner.
 //!
 //! hyper does not read while it sends an HTTP/1 reply, and a watch may have nothing to write for minutes. So during a
-//! watch, [`TimeoutStream`] reads by itself, and the end of the input closes the connection.
+//! watch, [`TimeoutStream`] reads by itself, and the end of the input closes the connection. The same holds while a put
+//! waits for its key.
 //!
 //! The first bytes distinguish HTTP/2 from HTTP/1 ([`TimeoutStream::protocol`]). HTTP/2 has no such phases, because
 //! requests overlap and frames arrive at any time. For HTTP/2, [`TimeoutStream`] times only writes, and
@@ -27,7 +28,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -87,27 +88,27 @@ pub struct Activity {
     is_authenticated: AtomicBool,
     /// A watch has started, and `Stream::limit_unsent_bytes` has not been called for it yet.
     has_new_watch: AtomicBool,
-    /// The latest request is a watch.
+    /// The latest request is a watch, or a put that waits.
     is_watch: AtomicBool,
     /// A write has been blocked long enough that the client may be blocked on its own write.
     is_stuck: AtomicBool,
     /// Set to make the blocked write fail. `writer` wakes the task of that write.
     is_disconnected: AtomicBool,
     writer: AtomicWaker,
-    peer: IpAddr,
+    peer: SocketAddr,
     certificate_name: Option<Arc<str>>,
 }
 
 impl Default for Activity {
     fn default() -> Self {
-        Self::of(IpAddr::V4(Ipv4Addr::UNSPECIFIED), None)
+        Self::of((Ipv4Addr::UNSPECIFIED, 0).into(), None)
     }
 }
 
 impl Activity {
     /// Creates the state for a connection from `peer`. `certificate_name` is the name in the client certificate
     /// ([`Stream::certificate_name`]).
-    pub fn of(peer: IpAddr, certificate_name: Option<Arc<str>>) -> Self {
+    pub fn of(peer: SocketAddr, certificate_name: Option<Arc<str>>) -> Self {
         let phase = AtomicU64::new(0);
         let open = AtomicU64::new(0);
         let progress = AtomicU64::new(0);
@@ -137,7 +138,12 @@ impl Activity {
 
     /// Returns the client's identity for rate limiting.
     pub(crate) fn client(&self) -> Client {
-        Client::at(self.peer)
+        Client::at(self.peer.ip())
+    }
+
+    /// Returns the client's address.
+    pub(crate) fn peer(&self) -> SocketAddr {
+        self.peer
     }
 
     /// Records whether the current request has a body with a `Content-Length`.
@@ -159,7 +165,12 @@ impl Activity {
         self.is_watch.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the latest request is a watch that is still open.
+    /// Records that a put waits for its key. The connection then counts as one with a watch.
+    pub(crate) fn wait_started(&self) {
+        self.is_watch.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the latest request is a watch or a wait that is still open.
     pub(crate) fn is_watching(&self) -> bool {
         self.is_watch.load(Ordering::Relaxed) && self.open.load(Ordering::Relaxed) > 0
     }

@@ -230,7 +230,7 @@ async fn serve_connection(
         stream.certificate_name(),
         user,
     ));
-    let activity = Arc::new(Activity::of(peer.ip(), stream.certificate_name()));
+    let activity = Arc::new(Activity::of(peer, stream.certificate_name()));
     let mut io = TimeoutStream::new(
         stream,
         Arc::clone(&activity),

@@ -23,6 +23,7 @@ use crate::cluster::http_client::NodeClient;
 use crate::cluster::{self, Cluster, NetworkBuilder, Origin, stopped};
 use crate::config::{Config, ConfigError, Machine};
 use crate::credentials;
+use crate::retention::Policy;
 use crate::serve::bind::bind_socket;
 use crate::serve::bootstrap::Bootstrap;
 use crate::serve::early_http::EarlyHttp;
@@ -175,12 +176,13 @@ pub(super) fn engine_options(config: &Config) -> Options {
         memory_bytes: usize::try_from(config.memory_bytes).unwrap_or(usize::MAX),
         background_threads: background_threads(config),
         bottom_compression: Some(config.compression),
+        // `auto` is the highest number. The task of `retention` lowers it.
         changefeed_bytes: match (&config.backup.to, &config.peer_addr) {
             // Log records that were not backed up before the last shutdown must survive recovery.
             (Some(_), None) => config.changefeed_bytes.max(config.backup.log_bytes),
             _ => config.changefeed_bytes,
         },
-        changefeed_age: config.changefeed_age,
+        changefeed_age: Policy::of(config).longest_age(),
         ..Options::default()
     }
 }

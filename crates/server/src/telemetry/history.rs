@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use firn_api::history::{
-    CompactionBody, EventBody, HistoryReply, RestorePointBody, SampleBody, SlowRequestBody,
-};
+use firn_api::history::{CompactionBody, EventBody, HistoryReply, RestorePointBody, SampleBody};
 use firn_engine::types::{CacheUse, HitCounts};
 use firn_engine::{Event, Severity, Stats};
 use firn_io::clock::Clock;
@@ -21,7 +19,7 @@ use serde::Serialize;
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of samples retained: one hour.
 const SAMPLES: usize = 720;
-/// Maximum number of entries in each of the lists of slow requests and of events.
+/// Maximum number of events.
 const MAX_ENTRIES: usize = 200;
 /// Number of latency buckets, which cover up to 2^32 µs.
 const BUCKETS: usize = 4 * 32;
@@ -90,12 +88,11 @@ pub struct FullHistory {
 struct HistoryState {
     samples: VecDeque<(SampleBody, Resources, CacheSample)>,
     last: Counters,
-    slow: VecDeque<SlowRequestBody>,
     events: VecDeque<EventBody>,
     compactions: Vec<CompactionBody>,
 }
 
-/// The last hour of samples, slow requests, events and running compactions.
+/// The last hour of samples, events and running compactions.
 #[derive(Debug)]
 pub struct History {
     clock: Arc<dyn Clock>,
@@ -158,7 +155,6 @@ impl History {
             state: Mutex::new(HistoryState {
                 samples: VecDeque::new(),
                 last,
-                slow: VecDeque::new(),
                 events: VecDeque::new(),
                 compactions: Vec::new(),
             }),
@@ -173,19 +169,6 @@ impl History {
             self.errors.fetch_add(failed, Ordering::Relaxed);
         }
         self.latencies[bucket_of(elapsed)].fetch_add(ok + failed, Ordering::Relaxed);
-    }
-
-    /// Records a slow request.
-    pub fn record_slow(&self, proto: &str, op: &str, code: &str, path: &str, elapsed: Duration) {
-        let slow = SlowRequestBody {
-            at_ms: self.clock.unix_ms(),
-            proto: proto.into(),
-            op: op.into(),
-            code: code.into(),
-            path: path.chars().take(200).collect(),
-            took_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
-        };
-        push_bounded(&mut self.state.lock().slow, slow);
     }
 
     /// Records an event.
@@ -281,14 +264,14 @@ impl History {
         }
     }
 
-    /// Returns the history. The caller fills in `trees` and what concerns backups.
+    /// Returns the history. The caller fills in `slow`, `trees` and what concerns backups.
     pub fn read(&self) -> FullHistory {
         let state = self.state.lock();
         let (samples, resources, cache) = state.samples.iter().copied().collect();
         let base = HistoryReply {
             every_ms: SAMPLE_INTERVAL.as_millis() as u64,
             samples,
-            slow: state.slow.iter().cloned().collect(),
+            slow: Vec::new(),
             events: state.events.iter().cloned().collect(),
             merges: state.compactions.clone(),
             trees: Vec::new(),

@@ -78,6 +78,8 @@ pub struct Metrics {
     failed_handshakes: Counter,
     /// Pub/sub messages that another node may have missed.
     pub dropped_messages: Counter,
+    /// How far back a watch can resume.
+    pub(crate) resumable_seconds: Gauge,
     /// Recent history for the console.
     pub history: Arc<History>,
     pub(crate) slow_warnings: LogQuota,
@@ -151,6 +153,9 @@ impl Metrics {
             help,
             crate::telemetry::logging::dropped_lines(),
         );
+        let resumable_seconds = Gauge::default();
+        let help = "How long ago a consumer may have stopped and can still resume, counted from the server's start";
+        registry.register("watch_resumable_seconds", help, resumable_seconds.clone());
         let history = Arc::new(History::new(core.store().shared_clock()));
         registry.register_collector(Box::new(EngineCollector {
             core: core.clone(),
@@ -180,6 +185,7 @@ impl Metrics {
             failed_accepts,
             failed_handshakes,
             dropped_messages,
+            resumable_seconds,
             history,
             slow_warnings: LogQuota::default(),
             backups,
@@ -205,8 +211,8 @@ impl Metrics {
         code: &'static str,
         elapsed: Duration,
     ) {
-        // `not_found` is a normal answer, so it does not count as a failure.
-        let is_ok = code == "ok" || code == Code::NotFound.name();
+        // `not_found` and `lock_busy` are normal answers, so they do not count as failures.
+        let is_ok = code == "ok" || code == Code::NotFound.name() || code == Code::LockBusy.name();
         self.history.record(is_ok.into(), (!is_ok).into(), elapsed);
         let labels = RequestLabels { proto, op, code };
         let seconds = elapsed.as_secs_f64();
@@ -869,6 +875,10 @@ impl Collector for EngineCollector {
 
         work_queue::encode(&mut to, self.core.store().pool().queue_stats())?;
         precedence::encode(&mut to, self.core.precedence())?;
+
+        let help = "Puts of this node's clients that wait for their keys to be free";
+        to.encode_descriptor("waiting_puts", help, None, MetricType::Gauge)?
+            .encode_gauge(&self.core.waiting_puts())?;
 
         let help = "Snapshots kept for further pages of ranges";
         to.encode_descriptor("range_snapshots", help, None, MetricType::Gauge)?

@@ -69,6 +69,7 @@ use firn_api::code::Code;
 use firn_common::wire::Wire;
 use firn_common::{BoxFuture, Span, SpanMap, tasks};
 use firn_engine::batch::BatchReader;
+use firn_engine::key::prefix_end;
 use firn_kv::batch::{Action, KvBatch, Op};
 use firn_kv::databases::database_name;
 use firn_redis::request::CommandRequest;
@@ -175,6 +176,10 @@ impl Reservation {
                 Action::DeleteRange { range } => {
                     self.keys.within(&span_of(&range.bounds())).next().is_some()
                 }
+                Action::Append { entry } => {
+                    let appended = Span::new(&entry.prefix, prefix_end(&entry.prefix).as_deref());
+                    self.has_key(&op.key) || self.keys.within(&appended).next().is_some()
+                }
                 _ => self.has_key(&op.key),
             })
     }
@@ -259,7 +264,7 @@ pub struct Precedence {
 /// The keys that an operation only checks.
 fn checked_span(op: &Op) -> Option<Span> {
     match &op.action {
-        Action::Check => Some(Span::of_key(&op.key)),
+        Action::Check | Action::CheckValue { .. } => Some(Span::of_key(&op.key)),
         Action::CheckRange { range, .. } => {
             Some(span_of(&range.bounds())).filter(|span| !span.is_empty())
         }

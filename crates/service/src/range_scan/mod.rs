@@ -10,7 +10,9 @@
 //! | `scan` | a scan in progress |
 //! | `short` | reads a short range outside the work queue |
 //! | `reader` | opens scans |
+//! | `backwards` | finds the page before another |
 
+mod backwards;
 mod memory;
 mod query;
 mod reader;

@@ -5,7 +5,7 @@
 use std::ops::Bound;
 
 use firn_api::code::Code;
-use firn_api::cursor;
+use firn_api::cursor::{self, Side};
 use firn_api::limits::{DEFAULT_PAGE_ENTRIES, Limits};
 use firn_shard::scan::snapshot::PositionNeed;
 use firn_store::backend::Consistency;
@@ -32,8 +32,10 @@ pub struct RangeQuery {
     pub limit: Option<u64>,
     /// Maximum total bytes of keys and values. The first entry is always returned.
     pub max_bytes: Option<u64>,
-    /// The cursor of the previous page.
+    /// The cursor that another page has returned.
     pub cursor: Option<String>,
+    /// Whether the page gets a cursor to the one before it, and its own cursor may be such a one.
+    pub both_ways: bool,
     /// The consistency level of the read.
     pub consistency: Consistency,
     /// Whether all pages come from one snapshot.
@@ -77,9 +79,17 @@ impl RangeQuery {
         }
     }
 
+    pub(super) fn encode_cursor(&self, side: Side, key: &[u8]) -> String {
+        cursor::encode(&self.cursor_query(), side, key)
+    }
+
+    pub(super) fn decode_cursor(&self, text: &str) -> Result<(Side, Vec<u8>)> {
+        cursor::decode(&self.cursor_query(), text).map_err(invalid_cursor)
+    }
+
     /// The cursor that continues after `last_key`.
     pub(super) fn cursor_after(&self, last_key: &[u8], snapshot: Option<SnapshotId>) -> String {
-        let position = cursor::encode(&self.cursor_query(), last_key);
+        let position = self.encode_cursor(Side::After, last_key);
         match snapshot {
             Some(id) => format!("{id}{SEPARATOR}{position}"),
             None => position,
@@ -112,16 +122,23 @@ impl RangeQuery {
                 Some(SnapshotId::parse(id).ok_or_else(|| invalid_cursor("the cursor is damaged"))?);
             position = rest;
         }
-        let last_key = cursor::decode(&self.cursor_query(), position).map_err(invalid_cursor)?;
+        let (side, key) = self.decode_cursor(position)?;
         if snapshot.is_some() != self.snapshot {
             return Err(invalid_cursor(
                 "set snapshot for all pages of a range, or for none",
             ));
         }
+        let first = match side {
+            Side::After => Bound::Excluded(key),
+            Side::From => Bound::Included(key),
+            Side::UpTo | Side::Before => {
+                return Err(invalid_cursor("a previous_cursor needs both_ways"));
+            }
+        };
         if self.reverse {
-            end = Bound::Excluded(last_key);
+            end = first;
         } else {
-            start = Bound::Excluded(last_key);
+            start = first;
         }
         Ok(((start, end), snapshot))
     }

@@ -79,7 +79,7 @@ impl RangeReader {
     }
 
     /// Checks the limits of a page, and fills in their defaults.
-    fn limit_page(&self, query: &mut RangeQuery) -> Result<()> {
+    pub(super) fn limit_page(&self, query: &mut RangeQuery) -> Result<()> {
         let limit = query
             .limit
             .unwrap_or(DEFAULT_PAGE_ENTRIES.min(self.store.limits().page_entries));

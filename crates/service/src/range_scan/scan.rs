@@ -146,7 +146,7 @@ pub struct RangeScan<S> {
     /// The hash of the entries that were delivered completely, if the query asks for a fingerprint.
     hash: Option<EntryHash>,
     /// Whether a limit has ended the scan before the end of its range.
-    has_more: bool,
+    pub(super) has_more: bool,
     pub(super) time: ReadTime,
     lead: Lead,
     expiry_wait: ExpiryWait,
@@ -154,9 +154,10 @@ pub struct RangeScan<S> {
     bytes_left: u64,
     count: u64,
     /// The last key that was delivered completely. A large collection may be delivered in several parts.
-    last_key: Option<Vec<u8>>,
+    pub(super) last_key: Option<Vec<u8>>,
     unfinished: Option<Unfinished>,
     next_cursor: Option<String>,
+    pub(super) previous_cursor: Option<String>,
     /// Set if a logged-in user streams the range. The user's permission is checked before each chunk.
     pub(super) permit: Option<Permit>,
     memory: ScanMemory,
@@ -183,6 +184,7 @@ impl<S: Sink> RangeScan<S> {
             last_key: None,
             unfinished: None,
             next_cursor: None,
+            previous_cursor: None,
             permit: None,
             query,
         }
@@ -240,6 +242,11 @@ impl<S: Sink> RangeScan<S> {
     /// The cursor of the next page, if a limit ended the scan, or if it has lost a shard after its first entry.
     pub fn next_cursor(&self) -> Option<&str> {
         self.next_cursor.as_deref()
+    }
+
+    /// The cursor of the page before this one, if the query asks for it and this is not the first.
+    pub fn previous_cursor(&self) -> Option<&str> {
+        self.previous_cursor.as_deref()
     }
 
     /// Whether the scan must wait for other nodes, expiry or memory. Only [`RangeScan::fill_async`] does that.

@@ -16,6 +16,7 @@ use firn_store::expiry::Expiry;
 use firn_store::idempotency::IdempotencyKey;
 use firn_store::limits;
 
+use crate::request::batch::Wait;
 use crate::service::Service;
 
 /// How a put stores its value.
@@ -65,6 +66,8 @@ pub struct WriteOptions {
     pub value_type: ValueType,
     /// Makes the write safe to repeat.
     pub idempotency_key: Option<IdempotencyKey>,
+    /// Makes a put wait until its key is absent.
+    pub wait: Option<Wait>,
 }
 
 /// A write of one key.
@@ -89,6 +92,8 @@ pub struct Written {
     pub version: u64,
     /// The durability that the write received.
     pub durability: Durability,
+    /// See [`BatchWritten::waited_ms`](crate::request::batch::BatchWritten::waited_ms).
+    pub waited_ms: Option<u64>,
 }
 
 impl Service {
@@ -228,14 +233,22 @@ impl Service {
             action,
             condition: write.condition,
         };
-        let batch = KvBatch::new(namespace, [op]);
-        let applied = self
-            .apply(batch, write.durability, options.idempotency_key)
-            .await;
+        let key = options.idempotency_key;
+        let applied = match options.wait {
+            None => {
+                self.apply(KvBatch::new(namespace, [op]), write.durability, key)
+                    .await
+            }
+            Some(wait) => {
+                self.apply_when_free(namespace, vec![op], write.durability, key, wait)
+                    .await
+            }
+        };
         let done = applied.map_err(Error::without_index)?;
         Ok(Written {
             version: done.versions[0].unwrap_or_default(),
             durability: done.durability,
+            waited_ms: done.waited_ms,
         })
     }
 }

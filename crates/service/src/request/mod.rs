@@ -10,6 +10,7 @@ pub mod kv;
 mod login;
 pub mod ns;
 pub mod scan;
+mod top;
 pub mod users;
 pub mod watch;
 pub(crate) mod watch_stream;

@@ -44,10 +44,13 @@ impl Service {
         self.store()
             .confirm_reader(self.caller(), query.consistency)
             .await?;
-        self.inner
-            .range_reader
-            .page(self.caller(), query, sink)
-            .await
+        let reader = &self.inner.range_reader;
+        if query.both_ways {
+            return reader
+                .read_both_ways(self.caller(), query, sink, true)
+                .await;
+        }
+        reader.page(self.caller(), query, sink).await
     }
 
     /// Starts a streaming scan. Only the query's own limits apply.
@@ -58,9 +61,12 @@ impl Service {
         self.store()
             .confirm_reader(self.caller(), query.consistency)
             .await?;
-        self.inner
-            .range_reader
-            .stream(self.caller(), query, sink)
-            .await
+        let reader = &self.inner.range_reader;
+        if query.both_ways {
+            return reader
+                .read_both_ways(self.caller(), query, sink, false)
+                .await;
+        }
+        reader.stream(self.caller(), query, sink).await
     }
 }

@@ -637,6 +637,7 @@ impl Service {
                 ..Error::overloaded(detail, RETRY_LATER_MS)
             });
         };
+        self.watched().record_own();
         // After the barrier this node has every version that another node may have reported.
         catch_up(&self.store().backend).await?;
         Ok((permit, slot))

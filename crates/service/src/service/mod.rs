@@ -4,6 +4,7 @@
 //! the caller as an argument.
 
 mod members;
+mod other_nodes;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,6 +25,7 @@ pub use firn_store::backend::write::{INLINE_WRITE_BYTES, durability_name};
 use firn_store::error::Result;
 use firn_store::pool::WorkKind;
 pub use firn_store::store::Parts;
+use tokio::sync::Semaphore;
 
 use crate::command::blocking::Waiters;
 use crate::command::coordinator::Coordinator;
@@ -43,6 +45,8 @@ use crate::range_scan::RangeReader;
 use crate::range_scan::snapshots::SnapshotCall;
 use crate::service::members::MembersCall;
 use crate::temp_checkpoints::TempCheckpoints;
+use crate::traffic_counts::TrafficCall;
+use crate::watched::{Watched, WatchedCall};
 
 /// The service without a caller: its components, but no requests. Cheap to clone.
 #[derive(Clone, derive_more::Debug)]
@@ -73,8 +77,11 @@ pub(crate) struct Inner {
     pub(crate) command_router: Arc<CommandRouter>,
     pub(crate) waiters: Arc<Waiters>,
     precedence: Arc<Precedence>,
+    pub(crate) watched: Arc<Watched>,
     /// Its references count the groups whose calls share no work.
     pub(crate) busy_groups: Arc<()>,
+    /// One permit for each put of this node's clients that may wait for its key.
+    pub(crate) waiting_puts: Semaphore,
     /// `None` if there is no rate limit.
     rate: Option<RateLimit>,
     /// The server reports that it is not ready, so that traffic moves elsewhere, but still serves requests.
@@ -95,6 +102,8 @@ impl Inner {
         rpc.register::<SnapshotCall>(&self.range_reader.snapshots);
         rpc.register::<PublishCall>(&self.publisher);
         rpc.register::<ReserveCall>(&self.precedence);
+        rpc.register::<WatchedCall>(&self.watched);
+        rpc.register::<TrafficCall>(&self.store);
         rpc.register::<CountCall>(&self.key_counter);
         rpc.register::<KeyspaceCall>(&self.key_counter);
         rpc.register::<BeginWatchCall>(&self.coordinator);
@@ -156,7 +165,11 @@ impl Core {
         }
         let inner = Inner {
             precedence: Precedence::new(&shards, &publisher),
+            watched: Watched::new(&store),
             busy_groups: Arc::default(),
+            waiting_puts: Semaphore::new(
+                Semaphore::MAX_PERMITS.min(store.limits().waiters as usize),
+            ),
             rate: RateLimit::new(store.limits(), store.shared_clock()),
             store,
             redis,
@@ -186,6 +199,11 @@ impl Core {
     #[inline]
     pub fn precedence(&self) -> &Precedence {
         &self.inner.precedence
+    }
+
+    /// Records when the store is watched.
+    pub fn watched(&self) -> &Watched {
+        &self.inner.watched
     }
 
     /// This server's own data, with its limits, clocks and users.
@@ -270,6 +288,16 @@ impl Core {
             Some(rate) => rate.admit(client).map(Some),
             None => Ok(None),
         }
+    }
+
+    /// The number of puts of this node's clients that wait for their keys.
+    pub fn waiting_puts(&self) -> u64 {
+        let limit = self
+            .store()
+            .limits()
+            .waiters
+            .min(Semaphore::MAX_PERMITS as u64);
+        limit - self.inner.waiting_puts.available_permits() as u64
     }
 
     /// The number of clients in the rate limiter's table.

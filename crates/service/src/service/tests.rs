@@ -18,7 +18,7 @@ fn every_kind_of_call_is_served() {
         140..=141,
         150..=159,
         170..=173,
-        180..=180,
+        180..=182,
     ];
     let expected: Vec<u8> = kinds.into_iter().flatten().collect();
     assert_eq!(core().shards().rpc.served_kinds(), expected);

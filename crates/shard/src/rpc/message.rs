@@ -117,6 +117,10 @@ pub mod kind {
 
     /// Reserves keys for a client's transaction.
     pub const RESERVE: u8 = 180;
+    /// Says that the store is watched.
+    pub const WATCHED: u8 = 181;
+    /// Asks for the counts of conflicts and of load.
+    pub const TRAFFIC: u8 = 182;
 
     /// Wraps another request.
     pub(super) const WITH_CLIENT: u8 = 190;

@@ -18,6 +18,7 @@ pub mod overdue;
 pub mod read;
 pub mod recent_users;
 pub mod system;
+mod traffic;
 pub mod users;
 pub mod write;
 
@@ -48,6 +49,7 @@ use crate::expiry::{Expiry, checked_expiry};
 use crate::limits::Watches;
 use crate::pool::{Pool, WorkKind};
 use crate::restrictions::Restrictions;
+use crate::traffic::Traffic;
 use crate::txn::executor::{Executor as TxnExecutor, WAKEUP_TASK};
 use crate::watch::index::{DISPATCH_TASK, WatchIndex};
 use crate::watch::memory::WatchMemory;
@@ -92,6 +94,8 @@ pub struct Store {
     executor: Arc<TxnExecutor>,
     restrictions: Arc<Restrictions>,
     settings: OnceLock<NodeSettings>,
+    /// Which keys and callers cause load and trouble.
+    pub traffic: Traffic,
     /// Limits the open watches.
     pub watches: Watches,
     /// Finds the watches that a change concerns.
@@ -139,6 +143,7 @@ impl Store {
             executor: Arc::new(executor),
             restrictions: Arc::default(),
             settings: OnceLock::new(),
+            traffic: Traffic::default(),
             watches: Watches::new(parts.limits.watches),
             watch_index: WatchIndex::default(),
             access: Access::new(parts.access.clone()),

@@ -15,7 +15,7 @@ use firn_replica::planted::{
 use crate::backend::Backend;
 use crate::error::{Error, Result};
 use crate::line::too_late;
-use crate::txn::job::{JobStep, Member, Txn};
+use crate::txn::job::{Awaited, JobStep, Member, Txn};
 use crate::txn::waiters::{KeyName, Waiters};
 
 /// An attempt takes no further step once its batch has this many bytes or conditions.
@@ -280,36 +280,62 @@ impl Attempt {
             let Some(key) = keys.pop_front() else {
                 return Ok(());
             };
-            let mut after = None;
-            let mut is_behind = false;
-            while let Some(position) =
-                waiters.next(&key, after, self.txn.writes.is_known_absent(&key.0, &key.1))
-            {
-                is_behind |= after.replace(position).is_some();
-                let is_it = |member: &Member| member.position == Some(position);
-                let is_large = self.txn.batch.encoded_len() >= MAX_BYTES
-                    || self.txn.result_bytes >= MAX_RESULT_BYTES;
-                // If the attempt is full, leave the other waiters to another group. The longest waiter is always
-                // served, even after a large push.
-                if is_large && is_behind {
-                    self.recheck.push(key);
-                    break;
-                }
-                let member = match self.blocked.iter().position(is_it) {
-                    Some(at) => Some(self.blocked.remove(at)),
-                    None if self.done.iter().chain(&self.pending).any(is_it) => None,
-                    None => waiters.claim(position).map(|member| Member {
-                        is_woken: true,
-                        ..member
-                    }),
-                };
-                if let Some(member) = member {
-                    // A blocked job has one step, so this does not recurse.
-                    if let Some(later) = self.run_job(member, waiters, clock)? {
-                        self.returned.push(later);
-                    }
-                }
+            self.wake_key(key, waiters, clock)?;
+        }
+    }
+
+    /// Runs the waiters of one key, longest waiter first.
+    fn wake_key(
+        &mut self,
+        key: KeyName,
+        waiters: &Waiters,
+        clock: &dyn Clock,
+    ) -> Result<(), Abort> {
+        let mut after = None;
+        let mut is_taken = false;
+        loop {
+            let is_absent = self.txn.writes.is_known_absent(&key.0, &key.1);
+            let may_end = |awaited| match awaited {
+                Awaited::Data => !is_absent,
+                Awaited::Change => true,
+                Awaited::Absence => !is_taken,
+            };
+            let Some((position, awaited)) = waiters.next(&key, after, may_end) else {
+                return Ok(());
+            };
+            let is_behind = after.replace(position).is_some();
+            let is_large = self.txn.batch.encoded_len() >= MAX_BYTES
+                || self.txn.result_bytes >= MAX_RESULT_BYTES;
+            // If the attempt is full, leave the other waiters to another group. The longest waiter is always served,
+            // even after a large push.
+            if is_large && is_behind {
+                self.recheck.push(key);
+                return Ok(());
             }
+            let is_it = |member: &Member| member.position == Some(position);
+            let member = match self.blocked.iter().position(is_it) {
+                Some(at) => Some(self.blocked.remove(at)),
+                None if self.done.iter().chain(&self.pending).any(is_it) => None,
+                None => waiters.claim(position).map(|member| Member {
+                    is_woken: true,
+                    ..member
+                }),
+            };
+            let Some(member) = member else { continue };
+            if awaited == Awaited::Absence {
+                // A key that is created for nobody would keep all other waiters out until it expires.
+                member.cancellation.cancel_if_client_left();
+            }
+            if member.is_abandoned() {
+                continue;
+            }
+            let ended_jobs = self.done.len() + self.returned.len();
+            // A blocked job has one step, so this does not recurse.
+            if let Some(later) = self.run_steps(member, None, waiters, clock)? {
+                self.returned.push(later);
+            }
+            let is_still_blocked = ended_jobs == self.done.len() + self.returned.len();
+            is_taken |= is_still_blocked && awaited == Awaited::Absence;
         }
     }
 }

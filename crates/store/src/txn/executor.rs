@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
+use std::iter::once;
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -111,7 +112,7 @@ impl Latched {
 #[derive(derive_more::Debug)]
 #[debug("Running")]
 pub struct Running<'a, J> {
-    executor: &'a Executor,
+    executor: &'a Arc<Executor>,
     result: oneshot::Receiver<Finished>,
     position: Option<QueuePosition>,
     job: PhantomData<fn() -> J>,
@@ -143,7 +144,8 @@ impl<J: Job> Running<'_, J> {
 impl<J> Drop for Running<'_, J> {
     fn drop(&mut self) {
         if let Some(position) = self.position {
-            self.executor.waiters.remove(position);
+            let passed_on = self.executor.waiters.remove(position);
+            self.executor.recheck(passed_on);
         }
     }
 }
@@ -180,12 +182,12 @@ impl Executor {
     }
 
     /// Starts a job that is expected to use the keys of `latches`. It may use others.
-    pub fn start<J: Job>(
-        self: &Arc<Self>,
+    pub fn start<'a, J: Job>(
+        self: &'a Arc<Self>,
         job: Box<J>,
         latches: Vec<u64>,
         mut options: JobOptions,
-    ) -> Running<'_, J> {
+    ) -> Running<'a, J> {
         options.is_fresh |= !self.store.needs_read_barrier();
         let (reply, result) = oneshot::channel();
         let position = options
@@ -343,10 +345,27 @@ impl Executor {
         self.waiters.len()
     }
 
+    /// Whether a job waits for this key.
+    #[inline]
+    pub fn is_awaited(&self, namespace: &str, key: &[u8]) -> bool {
+        self.waiters.any() && !self.waiters.filter(once((namespace, key))).is_empty()
+    }
+
+    /// Runs the jobs that wait for a key, before any job that starts later and declares it.
+    pub fn wake(self: &Arc<Self>, namespace: &str, key: &[u8]) {
+        if self.waiters.any() {
+            self.recheck(self.waiters.filter(once((namespace, key))));
+        }
+    }
+
     /// Runs the jobs that wait for these keys, each key in a group that holds its latch.
     pub(super) fn recheck(self: &Arc<Self>, keys: Vec<KeyName>) {
+        // A job's handle may be dropped after its runtime has shut down.
+        if Handle::try_current().is_err() {
+            return;
+        }
         for key in BTreeSet::from_iter(keys) {
-            let latches = self.latches_of(std::iter::once(&key.1[..]));
+            let latches = self.latches_of(once(&key.1[..]));
             let member = Member {
                 job: Box::new(Recheck(key)),
                 options: JobOptions {
@@ -390,7 +409,7 @@ impl Executor {
             for event in batch.events().filter(|_| self.waiters.any()) {
                 keys.extend(match event.change {
                     Change::Put { key, .. } | Change::Delete { key } => {
-                        self.waiters.filter(std::iter::once((event.namespace, key)))
+                        self.waiters.filter(once((event.namespace, key)))
                     }
                     Change::DeleteRange { start, end } => self.waiters.select(|namespace, key| {
                         namespace == event.namespace && start <= key && key < end

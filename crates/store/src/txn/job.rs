@@ -140,6 +140,21 @@ pub enum JobStep {
     Return,
 }
 
+/// What a blocked job waits for, which decides when it runs again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Awaited {
+    /// Data in a key. The job runs only while the key may exist.
+    Data,
+    /// Any change of a key.
+    Change,
+    /// That a key is absent, to create it. Such jobs run in their order, until one of them finds the key.
+    Absence,
+}
+
+impl Awaited {
+    pub(super) const ALL: [Self; 3] = [Self::Data, Self::Change, Self::Absence];
+}
+
 /// The keys that a blocked job waits for.
 #[derive(Clone, Debug)]
 pub struct WaitKeys {
@@ -147,8 +162,8 @@ pub struct WaitKeys {
     pub namespace: String,
     /// A write of any of these wakes the job.
     pub keys: Vec<Vec<u8>>,
-    /// Whether the job runs after every change. Otherwise it runs only while the key may exist.
-    pub sees_every_change: bool,
+    /// What the job needs of them.
+    pub awaited: Awaited,
 }
 
 /// Work for the executor. A job may run any number of times, and only its last run counts.

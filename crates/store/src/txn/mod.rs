@@ -24,7 +24,8 @@
 //!    conflicts.
 //!
 //! A job that finds no data, such as `BLPOP`, is parked in `waiters`. It runs again in the attempt that writes its key,
-//! or when `executor` sees the write in the changefeed. `job` defines a job, and `closure` makes one from a closure.
+//! or when `executor` sees the write in the changefeed. A put that waits for its key to be absent is parked in the same
+//! way. `job` defines a job, and `closure` makes one from a closure.
 //!
 //! # Example
 //!

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::txn::job::{Member, QueuePosition, WaitKeys};
+use crate::txn::job::{Awaited, Member, QueuePosition, WaitKeys};
 
 /// The name of a namespace, and a key in it.
 pub(super) type KeyName = (String, Vec<u8>);
@@ -27,8 +27,8 @@ struct Waiter {
     is_cancelled: bool,
 }
 
-/// The waiters of one key, indexed by [`WaitKeys::sees_every_change`].
-type Queue = [BTreeSet<QueuePosition>; 2];
+/// The waiters of one key, indexed by [`Awaited`].
+type Queue = [BTreeSet<QueuePosition>; Awaited::ALL.len()];
 
 #[derive(Default)]
 struct State {
@@ -73,14 +73,17 @@ impl Waiters {
         position
     }
 
-    /// Removes a job's entry, and drops the job if it is parked.
-    pub(super) fn remove(&self, position: QueuePosition) {
+    /// Removes a job's entry, and drops the job if it is parked. Returns the keys for whose absence another job is now
+    /// the first to wait. That job must run, because only the first one learns when a key expires.
+    #[must_use]
+    pub(super) fn remove(&self, position: QueuePosition) -> Vec<KeyName> {
+        let mut passed_on = Vec::new();
         let mut state = self.state.lock();
         let Some(waiter) = state.waiters.remove(&position) else {
-            return;
+            return passed_on;
         };
         let Some(wait) = &waiter.keys else {
-            return;
+            return passed_on;
         };
         self.queued.fetch_sub(1, Ordering::SeqCst);
         if let Some(queues) = state.queues.get_mut(&wait.namespace) {
@@ -88,7 +91,11 @@ impl Waiters {
                 let Some(queue) = queues.get_mut(key) else {
                     continue;
                 };
-                queue[usize::from(wait.sees_every_change)].remove(&position);
+                let positions = &mut queue[wait.awaited as usize];
+                positions.remove(&position);
+                if wait.awaited == Awaited::Absence && positions.first() > Some(&position) {
+                    passed_on.push((wait.namespace.clone(), key.clone()));
+                }
                 if queue.iter().all(BTreeSet::is_empty) {
                     queues.remove(key);
                 }
@@ -99,6 +106,7 @@ impl Waiters {
         }
         // Unlock first, so that the removed job is not dropped under the lock.
         drop(state);
+        passed_on
     }
 
     /// Adds a job to the queues of its keys.
@@ -113,8 +121,7 @@ impl Waiters {
         };
         let queues = state.queues.entry(wait.namespace.clone()).or_default();
         for key in &wait.keys {
-            queues.entry(key.clone()).or_default()[usize::from(wait.sees_every_change)]
-                .insert(position);
+            queues.entry(key.clone()).or_default()[wait.awaited as usize].insert(position);
         }
         waiter.keys = Some(wait);
         self.queued.fetch_add(1, Ordering::SeqCst);
@@ -161,26 +168,23 @@ impl Waiters {
         }
     }
 
-    /// The next waiter in a key's queue after `after`. If the key is absent, only waiters that see every change count.
+    /// The next waiter in a key's queue after `after`, among those whose kind of wait `may_end`.
     pub(super) fn next(
         &self,
         (namespace, key): &KeyName,
         after: Option<QueuePosition>,
-        is_absent: bool,
-    ) -> Option<QueuePosition> {
+        may_end: impl Fn(Awaited) -> bool,
+    ) -> Option<(QueuePosition, Awaited)> {
         let state = self.state.lock();
         let behind = (
             after.map_or(Bound::Unbounded, Bound::Excluded),
             Bound::Unbounded,
         );
-        let kinds = state
-            .queue(namespace, key)?
-            .iter()
-            .skip(usize::from(is_absent));
+        let kinds = state.queue(namespace, key)?.iter().zip(Awaited::ALL);
         kinds
-            .filter_map(|positions| positions.range(behind).next())
-            .min()
-            .copied()
+            .filter(|(_, awaited)| may_end(*awaited))
+            .filter_map(|(positions, awaited)| Some((*positions.range(behind).next()?, awaited)))
+            .min_by_key(|(position, _)| *position)
     }
 
     /// Takes a parked job. If another group has it, its keys are checked again when that group parks it.

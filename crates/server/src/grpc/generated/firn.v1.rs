@@ -91,6 +91,13 @@ pub struct PutRequest {
     /// json or ReJSON-RL stores the value as a JSON document. Empty means a string.
     #[prost(string, tag = "8")]
     pub r#type: ::prost::alloc::string::String,
+    /// With Condition.absent: how long to wait for the key to be free, in the order of arrival. The call then fails with
+    /// the reason lock_busy. A TTL counts from the write.
+    #[prost(uint64, optional, tag = "9")]
+    pub wait_ms: ::core::option::Option<u64>,
+    /// With wait_ms: how long earlier calls have waited, to keep their place.
+    #[prost(uint64, optional, tag = "10")]
+    pub waited_ms: ::core::option::Option<u64>,
     #[prost(oneof = "put_request::Expiry", tags = "4, 5")]
     pub expiry: ::core::option::Option<put_request::Expiry>,
 }
@@ -114,6 +121,10 @@ pub struct PutResponse {
     /// The durability with which the write was acknowledged.
     #[prost(enumeration = "Durability", tag = "2")]
     pub durability: i32,
+    /// With wait_ms: at least this long has passed between the call and the write. Unset if an earlier call with the same
+    /// idempotency key has made the write.
+    #[prost(uint64, optional, tag = "3")]
+    pub waited_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRequest {
@@ -179,7 +190,7 @@ pub mod batch_request {
         /// Evaluated against the state before the batch. Only for operations on one key.
         #[prost(message, optional, tag = "2")]
         pub condition: ::core::option::Option<super::Condition>,
-        #[prost(oneof = "op::Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+        #[prost(oneof = "op::Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
         pub kind: ::core::option::Option<op::Kind>,
     }
     /// Nested message and enum types in `Op`.
@@ -207,6 +218,10 @@ pub mod batch_request {
             CheckRange(super::CheckRange),
             #[prost(message, tag = "12")]
             DeleteAll(super::DeleteAll),
+            #[prost(message, tag = "13")]
+            CheckValue(super::CheckValue),
+            #[prost(message, tag = "14")]
+            Append(super::Append),
         }
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -291,6 +306,28 @@ pub mod batch_request {
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct DeleteAll {
     }
+    /// Requires that the key holds this string.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct CheckValue {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+        #[prost(bytes = "bytes", tag = "2")]
+        pub value: ::prost::bytes::Bytes,
+    }
+    /// Adds 1 to a counter, and writes a key that ends in the result. The numbers follow the order of commits. Its
+    /// result has the new key, with the number as its value.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Append {
+        /// The key of the counter.
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key: ::prost::bytes::Bytes,
+        /// What to write. Its key is the prefix of the new key.
+        #[prost(message, optional, tag = "2")]
+        pub put: ::core::option::Option<Put>,
+        /// Empty or decimal: the number has twenty digits. tuple: it is the last element of a tuple.
+        #[prost(string, tag = "3")]
+        pub encoding: ::prost::alloc::string::String,
+    }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchResponse {
@@ -299,7 +336,7 @@ pub struct BatchResponse {
     pub versions: ::prost::alloc::vec::Vec<u64>,
     #[prost(enumeration = "Durability", tag = "2")]
     pub durability: i32,
-    /// One for each operation, if the batch has a get or an increment. Only those have an entry.
+    /// One for each operation, if the batch has a get, an increment or an append. Only those have an entry.
     #[prost(message, repeated, tag = "3")]
     pub results: ::prost::alloc::vec::Vec<multi_get_response::Found>,
 }
@@ -347,7 +384,7 @@ pub mod group_response {
         /// The version that it wrote, or 0.
         #[prost(uint64, tag = "2")]
         pub version: u64,
-        /// What a get or an increment returns. Unset if the key does not exist.
+        /// What a get, an increment or an append returns. Unset if the key does not exist.
         #[prost(message, optional, tag = "3")]
         pub entry: ::core::option::Option<super::Entry>,
         /// Set if the call has failed.
@@ -402,6 +439,9 @@ pub struct RangeRequest {
     /// Return a fingerprint.
     #[prost(bool, tag = "11")]
     pub fingerprint: bool,
+    /// Return a previous_cursor, and accept one as cursor.
+    #[prost(bool, tag = "12")]
+    pub both_ways: bool,
 }
 /// One chunk of a scan: about 128 KiB, or a single larger entry. The result is complete only if the
 /// call ends with OK.
@@ -424,6 +464,9 @@ pub struct RangeResponse {
     /// With fingerprint: lets a batch require that the part of the range in this page is unchanged.
     #[prost(string, tag = "6")]
     pub fingerprint: ::prost::alloc::string::String,
+    /// With both_ways: the cursor of the page before this one. Empty on the first page.
+    #[prost(string, tag = "7")]
+    pub previous_cursor: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReleaseSnapshotRequest {

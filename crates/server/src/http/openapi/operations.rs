@@ -27,6 +27,7 @@ const KEY_REUSED: (u16, &str, &str) = (
     "The idempotency key belongs to a different request.",
     "Problem",
 );
+const LOCK_BUSY: (u16, &str, &str) = (409, "The key still exists after `wait`.", "Problem");
 const READ: &[&str] = &["consistency", "key_enc", "at", "If-Match", "If-None-Match"];
 const RANGE: &[&str] = &[
     "start",
@@ -43,6 +44,7 @@ const RANGE: &[&str] = &[
     "fingerprint",
     "parts",
     "cursor",
+    "both_ways",
     "enc",
     "key_enc",
     "consistency",
@@ -90,6 +92,8 @@ pub const OPERATIONS: &[Operation] = &[
             "ttl",
             "expires_at",
             "type",
+            "wait",
+            "waited",
             "durability",
             "key_enc",
             "If-Match",
@@ -102,6 +106,7 @@ pub const OPERATIONS: &[Operation] = &[
         replies: &[
             (201, "Created (with `If-None-Match: *`).", ""),
             (204, "Written; `ETag` is the version.", ""),
+            LOCK_BUSY,
             (412, "The condition failed.", "Problem"),
             (413, "Key or value too large.", "Problem"),
             (415, "The body has a `Content-Encoding`.", "Problem"),
@@ -192,6 +197,8 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Read and write several keys atomically, with optional conditions.",
         parameters: &[
             "durability",
+            "wait",
+            "waited",
             "Idempotency-Key",
             "idempotency_key",
             "first_attempt",
@@ -201,6 +208,7 @@ pub const OPERATIONS: &[Operation] = &[
         body: Some("Batch"),
         replies: &[
             (200, "The whole batch was applied.", "BatchReply"),
+            LOCK_BUSY,
             (412, "A condition failed. Nothing was written.", "Problem"),
             KEY_REUSED,
         ],
@@ -893,6 +901,15 @@ pub const OPERATIONS: &[Operation] = &[
         parameters: &[],
         body: None,
         replies: &[(200, "This server's history.", "History")],
+    },
+    Operation {
+        method: "get",
+        path: "/v1/admin/top",
+        summary: "Get the keys with the most conflicts, and the load by user and namespace, of the last one to two \
+            minutes. Each list has 20 rows, unless `limit` is given.",
+        parameters: &["limit"],
+        body: None,
+        replies: &[(200, "What the caller may see of all nodes.", "Top")],
     },
     Operation {
         method: "get",

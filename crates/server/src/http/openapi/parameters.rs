@@ -97,6 +97,18 @@ pub const PARAMETERS: &[Parameter] = &[
         "Expiry time in Unix seconds, with up to three decimals. Cannot be combined with `ttl`.",
     ),
     parameter(
+        "wait",
+        "query",
+        "string",
+        "How long a put [waits for its key to be absent](batches.md#puts-that-wait), such as `10s`.",
+    ),
+    parameter(
+        "waited",
+        "query",
+        "string",
+        "How long earlier requests have waited, to keep their place.",
+    ),
+    parameter(
         "key_enc",
         "query",
         "string",
@@ -205,6 +217,13 @@ pub const PARAMETERS: &[Parameter] = &[
         "string",
         "The `next_cursor` of the previous page, used with the same bounds and direction. Send it in the \
          `KV-Cursor` header if it is too long for a query.",
+    ),
+    parameter(
+        "both_ways",
+        "query",
+        "boolean",
+        "Also return `previous_cursor`, except on the first page, and accept it as `cursor`. A cursor without a \
+         snapshot never expires, and cannot lead outside its bounds.",
     ),
     parameter(
         "all",

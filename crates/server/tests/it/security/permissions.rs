@@ -23,7 +23,7 @@ use crate::security::access::start_with_access_control;
 /// Requests open to every authenticated user. The explicit list makes each addition a deliberate decision.
 const FOR_ALL_USERS: &str = "
     GET /livez, GET /readyz, GET /metrics, GET /openapi.json, GET /ui, GET /v1/ns, GET /v1/ns/{ns}, GET /v1/status,
-    GET /v1/admin/compact, GET /v1/shards/map,
+    GET /v1/admin/compact, GET /v1/admin/top, GET /v1/shards/map,
     POST /v1/command, POST /v1/ns/{ns}/command, /firn.v1.KV/Command, /firn.v1.Namespaces/List, /firn.v1.Namespaces/Get,
     POST /v1/group, POST /v1/ns/{ns}/group, /firn.v1.KV/Group,
     DELETE /v1/snapshots/{snapshot}, /firn.v1.KV/ReleaseSnapshot,

@@ -38,8 +38,8 @@ const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// A request is refused after this many unanswered attempts, because the request itself may be causing the failures.
 const MAX_LOST_ATTEMPTS: u32 = 8;
 
-/// Maximum requests of one node that wait for data at the leader. Each takes one of the 4,096 requests that a node may
-/// have in flight to another. Further clients wait on their own node.
+/// Maximum requests of one node that wait at the leader or in another shard. Each takes one of the 4,096 requests that
+/// a node may have in flight to another. Further clients wait on their own node.
 const MAX_REMOTE_WAITS: usize = 1_024;
 
 /// The first byte of a forwarded request that is prefixed with a `RemoteClient`, its user and deadline.
@@ -73,7 +73,7 @@ pub(crate) struct Forwarder {
     store: Arc<Store>,
     redis: Arc<Redis>,
     pub(crate) slots: Slots,
-    remote_waits: Semaphore,
+    pub(crate) remote_waits: Semaphore,
     /// The requests of other nodes that are running here.
     pub(crate) waiting: Mutex<BTreeMap<RequestId, (Arc<Unblock>, Cancellation)>>,
 }
@@ -133,7 +133,7 @@ impl Forwarder {
         if commands.scripts().next().is_some() {
             return self.redis.scripts().require_enabled().is_ok();
         }
-        let only_waits = request.blocking.is_some() && !commands.writes();
+        let only_waits = request.blocking.is_some() && !request.writes();
         !only_waits && (request.keys().next().is_some() || !request.watched.is_empty())
     }
 

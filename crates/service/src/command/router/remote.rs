@@ -16,7 +16,7 @@ use firn_engine::SeqNo;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, Fenced, FencedBy};
 use firn_redis::execute::local::Origin;
-use firn_redis::request::{AttemptResult, Blocking, CommandRequest, CommandResponse, Delivery};
+use firn_redis::request::{AttemptResult, CommandRequest, CommandResponse, Delivery};
 use firn_redis::{Watched, wire};
 use firn_replica::planted::{
     Bug, {self},
@@ -224,7 +224,7 @@ impl CommandRouter {
         }
     }
 
-    /// Runs a request in another shard, or has that shard coordinate it. It does not wait for data there.
+    /// Runs a request in another shard, or has that shard coordinate it.
     pub(super) async fn execute_in_shard(
         &self,
         caller: &Caller,
@@ -238,12 +238,16 @@ impl CommandRouter {
         let mut request = CommandRequest {
             at_least: None,
             is_stale: false,
-            blocking: request.blocking.map(|blocking| Blocking {
-                limit: Duration::ZERO,
-                ..blocking
-            }),
             ..request.clone()
         };
+        let permit = request
+            .awaited_key()
+            .and_then(|_| self.forwarder.remote_waits.try_acquire().ok());
+        if let Some(blocking) = &mut request.blocking
+            && permit.is_none()
+        {
+            blocking.limit = Duration::ZERO;
+        }
         let mut absent_at = Vec::new();
         if coordinates {
             // Check the absent watched keys here, because the call to a coordinating shard does not carry

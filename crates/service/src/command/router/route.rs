@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use firn_api::code::Code;
 use firn_common::cancellation::{self, shielded};
-use firn_engine::formats;
 use firn_kv::batch::KvBatch;
 use firn_redis::context::wait::Unblock;
 use firn_redis::error::{CommandError, FencedBy};
@@ -18,7 +17,7 @@ use firn_shard::members::list::unavailable;
 use firn_shard::routing::owners::Retry;
 use firn_store::access::Caller;
 use firn_store::backoff::Backoff;
-use firn_store::error::{Error, Result};
+use firn_store::error::{Error, Result, client_left};
 use tokio::time::sleep;
 
 use crate::command::router::CommandRouter;
@@ -57,7 +56,7 @@ fn first_key<'a>((command, args): (Option<&DataCommand>, Args<'a>)) -> Option<&'
 }
 
 impl CommandRouter {
-    /// Runs commands in the shards that own their keys. Does not wait for data.
+    /// Runs commands in the shards that own their keys. Only a put waits there, for its key to be free.
     pub(crate) async fn execute_over_shards(
         &self,
         caller: &Caller,
@@ -245,10 +244,10 @@ impl CommandRouter {
         let own = state.identity.shard;
         let slot = request.result_slot.as_ref();
         let result = slot.and_then(|slot| results::position_of(&slot.row_key));
-        let keys = batch
-            .ops
-            .iter()
-            .map(|op| (batch.namespace_of(op), op.first_key()));
+        let keys = batch.ops.iter().flat_map(|op| {
+            let name = batch.namespace_of(op);
+            op.positions().map(move |key| (name, key))
+        });
         let mut only_owner = None;
         for (name, key) in keys.chain(result) {
             let owner = self.owner_at(state, name, key)?;
@@ -257,8 +256,8 @@ impl CommandRouter {
             }
         }
         let owner = only_owner.unwrap_or(own);
-        // The owner may run a release that does not know batches.
-        if owner != own && self.store.engine().format_level() < formats::RECEIPTS {
+        // The owner may run a release that does not know the batch's operations.
+        if owner != own && self.store.engine().format_level() < batch.format_version() {
             return Ok(Route::Coordinator(own, 0));
         }
         Ok(Route::Shard(owner, 0))
@@ -369,7 +368,12 @@ impl CommandRouter {
             .is_some_and(|identity| identity.shard == shard);
         let run = self.run_of(request, count, !is_own || !self.store.backend.is_leader());
         let sent = if !is_own {
-            Box::pin(self.execute_in_shard(caller, shard, &run, coordinates)).await
+            tokio::select! {
+                biased;
+                sent = Box::pin(self.execute_in_shard(caller, shard, &run, coordinates)) => sent,
+                // Dropping the call withdraws it.
+                () = until_client_left(unblock), if run.may_wait() => Sent::Answered(Err(client_left().into())),
+            }
         } else if coordinates {
             Sent::Answered(Box::pin(self.coordinator.run_over_shards(caller, &run, unblock)).await)
         } else {
@@ -391,6 +395,14 @@ impl CommandRouter {
             }
             other => other,
         }
+    }
+}
+
+/// Resolves if a wait is ended because its client has left.
+async fn until_client_left(unblock: &Unblock) {
+    unblock.wait().await;
+    if !cancellation::is_cancelled() {
+        std::future::pending().await
     }
 }
 

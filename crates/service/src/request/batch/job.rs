@@ -19,28 +19,39 @@ use crate::service::Service;
 const MAX_VERSION_LOOKUPS: usize = 8;
 const VERSION_LOOKUP_PAUSE: Duration = Duration::from_millis(50);
 
+/// The error of a batch whose result has come from another node, and does not fit it.
+pub(super) fn unreadable() -> Error {
+    Error::new(
+        Code::OutcomeUnknown,
+        "cannot decode the result of the batch",
+    )
+}
+
 impl Service {
+    pub(super) fn job_request(
+        &self,
+        batch: &Arc<KvBatch>,
+        slot: Option<Arc<ResultSlot>>,
+        durability: Durability,
+    ) -> CommandRequest {
+        CommandRequest {
+            durability: Some(durability),
+            notify_flags: self.redis().notify_flags(),
+            result_slot: slot,
+            ..CommandRequest::of_batch(Arc::clone(batch))
+        }
+    }
+
     pub(super) fn run_job(
         &self,
         batch: Arc<KvBatch>,
         slot: Option<Arc<ResultSlot>>,
         durability: Durability,
     ) -> BoxFuture<'_, Result<BatchWritten>> {
-        let request = Arc::new(CommandRequest {
-            durability: Some(durability),
-            notify_flags: self.redis().notify_flags(),
-            result_slot: slot,
-            ..CommandRequest::of_batch(Arc::clone(&batch))
-        });
+        let request = Arc::new(self.job_request(&batch, slot, durability));
         Box::pin(async move {
             let run = || async {
                 let response = self.call_and_publish(Arc::clone(&request)).await?;
-                let unreadable = || {
-                    Error::new(
-                        Code::OutcomeUnknown,
-                        "cannot decode the result of the batch",
-                    )
-                };
                 BatchWritten::of_job(&batch, response, durability).ok_or_else(unreadable)
             };
             let mut done = run().await?;

@@ -11,11 +11,15 @@
 //!
 //! A plain batch with an idempotency key is written with its result. If any condition fails, a job decides again. So
 //! only a job ever reads a stored result, or stores a failure.
+//!
+//! A put that is `waiting` for its key to be free is a job too. So is a delete of such a key, which then hands it over
+//! in the same commit.
 
 mod group_result;
 mod job;
 mod plain;
 mod validate;
+mod waiting;
 mod written;
 
 use std::sync::Arc;
@@ -24,6 +28,7 @@ use bytes::Bytes;
 use firn_api::code::Code;
 use firn_common::BoxFuture;
 use firn_engine::{Durability, formats};
+pub use firn_kv::batch::append::{Append, Encoding};
 pub use firn_kv::batch::{Action, Found, KvBatch, Op};
 use firn_replica::shard::results;
 use firn_store::backend::ScopedNamespace;
@@ -34,6 +39,7 @@ use firn_store::idempotency::{
 use firn_store::range::Range;
 pub(crate) use plain::Submitted;
 use smallvec::SmallVec;
+pub use waiting::Wait;
 pub use written::BatchWritten;
 
 use crate::request::batch::plain::{NewResult, PlainWrite, Reported};
@@ -86,7 +92,7 @@ impl Service {
             return Ok(done);
         }
         let notify_flags = self.redis().notify_flags();
-        let mut is_plain = batch.is_plain(notify_flags);
+        let mut is_plain = batch.is_plain(notify_flags) && !self.frees_awaited_key(&batch);
         let room = batch.require_room(self.kv());
         let mut result = None;
         if let Some(key) = key
@@ -101,9 +107,10 @@ impl Service {
             room?;
         }
         let is_keyed_delete = result.is_some() && !batch.ops.iter().any(|op| op.action.adds_data());
+        let conditional = batch.has_conditions().then(|| Arc::clone(&batch));
         let done = if is_plain {
-            // Keep the batch only if it has an idempotency key, because it may then have to run again as a job.
-            // Otherwise its values are freed as soon as the engine's batch has a copy.
+            // With an idempotency key, the batch may have to run again as a job. Without that and without conditions,
+            // its values are freed as soon as the engine's batch has a copy.
             let for_job = result
                 .as_ref()
                 .map(|result| (Arc::clone(&batch), Arc::clone(&result.slot)));
@@ -125,6 +132,13 @@ impl Service {
             self.run_job(batch, result.map(|result| result.slot), durability)
                 .await
         };
+        if let (Some(batch), Err(error)) = (&conditional, &done)
+            && error.code == Code::ConditionFailed
+            && let Some(op) = error.index.and_then(|index| batch.ops.get(index as usize))
+        {
+            self.store()
+                .record_conflict(batch.namespace_of(op), op.first_key());
+        }
         if is_keyed_delete {
             return done.map_err(explain_full_disk);
         }

@@ -74,7 +74,7 @@ impl Service {
     fn check_shape(&self, op: &Op) -> Result<()> {
         let problem = match &op.action {
             Action::Check if op.condition.is_none() => {
-                "condition: a check needs if_absent, if_exists or if_version"
+                "condition: a check needs if_absent, if_exists, if_version or if_value"
             }
             Action::DeleteRange { .. } | Action::CheckRange { .. } if op.condition.is_some() => {
                 "condition: an operation on a range takes no condition; add a check or a check_range to the batch"
@@ -103,13 +103,24 @@ impl Service {
                     .need_range(Right::Read, key, range.end.as_deref())
             }
             Action::Check if scoped.need(Right::Write, key).is_ok() => Ok(()),
-            Action::Check | Action::Get => scoped.need(Right::Read, key),
+            Action::Check | Action::CheckValue { .. } | Action::Get => {
+                scoped.need(Right::Read, key)
+            }
             Action::Increment { .. } => {
                 scoped.need(Right::Write, key)?;
                 scoped.need(Right::Read, key)
             }
+            Action::Append { entry } => {
+                scoped.need(Right::Write, key)?;
+                scoped.need(Right::Read, key)?;
+                let end = prefix_end(&entry.prefix);
+                scoped
+                    .scope
+                    .need_range(Right::Write, &entry.prefix, end.as_deref())
+            }
             Action::Put { .. }
             | Action::PutDocument { .. }
+            | Action::PutWhenFree { .. }
             | Action::Delete
             | Action::SetExpiry { .. } => scoped.need(Right::Write, key),
         }

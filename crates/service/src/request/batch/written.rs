@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use firn_engine::Durability;
-use firn_kv::batch::{Found, KvBatch};
+use firn_kv::batch::{Action, Found, KvBatch};
 use firn_redis::request::CommandResponse;
 
 /// An acknowledged batch.
@@ -10,10 +10,13 @@ use firn_redis::request::CommandResponse;
 pub struct BatchWritten {
     /// The version that each operation wrote.
     pub versions: Vec<Option<u64>>,
-    /// For each operation, the key and the entry that it returns. Empty without gets and increments.
+    /// For each operation, the key and the entry that it returns. Empty without gets, increments and appends.
     pub results: Vec<Option<(Bytes, Found)>>,
     /// The durability that the write received.
     pub durability: Durability,
+    /// For a put that may wait: at least this long has passed between its arrival and its write. `None` if an earlier
+    /// request with its idempotency key has made the write.
+    pub waited_ms: Option<u64>,
 }
 
 impl BatchWritten {
@@ -22,6 +25,7 @@ impl BatchWritten {
             versions,
             results: Vec::new(),
             durability,
+            waited_ms: None,
         }
     }
 
@@ -33,6 +37,7 @@ impl BatchWritten {
     ) -> Option<Self> {
         let ops = &batch.ops;
         let mut done = Self::plain(response.versions, durability);
+        done.waited_ms = response.waited_ms;
         if done.versions.len() != ops.len() {
             return None;
         }
@@ -45,7 +50,13 @@ impl BatchWritten {
             if found.version == 0 {
                 found.version = done.versions[index].unwrap_or(0);
             }
-            *result = Some((ops[index].key.clone(), found));
+            let key = match &ops[index].action {
+                Action::Append { entry } => {
+                    entry.key(str::from_utf8(&found.value).ok()?.parse().ok()?)
+                }
+                _ => ops[index].key.clone(),
+            };
+            *result = Some((key, found));
         }
         for (version, op) in done.versions.iter_mut().zip(ops) {
             if !op.action.writes() {

@@ -31,7 +31,16 @@ impl Service {
         &self,
         request: Arc<CommandRequest>,
     ) -> Result<CommandResponse, CommandError> {
-        let mut response = self.execute(&request, &Unblock::default()).await?;
+        self.call_until(request, &Unblock::default()).await
+    }
+
+    /// Like [`Service::call`], with the signal that ends a wait.
+    pub(crate) async fn call_until(
+        &self,
+        request: Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Result<CommandResponse, CommandError> {
+        let mut response = self.execute(&request, unblock).await?;
         if let Some(ticket) = response.ack.take().filter(|ticket| !ticket.is_acked()) {
             ticket.acked().await?;
         }

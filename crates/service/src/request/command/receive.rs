@@ -27,6 +27,9 @@ use crate::command::forward::WITH_CLIENT;
 use crate::precedence::RESERVE_CALL;
 use crate::range_scan::snapshots::SNAPSHOT_CALL;
 use crate::service::{AdminHandler, Core};
+use crate::tagged::{Tagged as _, answer};
+use crate::traffic_counts::TrafficCall;
+use crate::watched::WatchedCall;
 
 /// A forwarded command waits for data at most this long, and its node then sends it again. If that node is cut off, its
 /// blocked commands can still pop elements that their clients never receive. This limits how long that can happen.
@@ -143,6 +146,8 @@ impl Core {
             [Self::ADMIN_CALL, call @ ..] if let Some(handler) = self.inner.admin_handler.get() => {
                 handler(self, call).await
             }
+            [WatchedCall::TAG, call @ ..] => answer::<WatchedCall>(call, &self.inner.watched).await,
+            [TrafficCall::TAG, call @ ..] => answer::<TrafficCall>(call, self.store()).await,
             [USERS_CALL] => Some(self.store().answer_users_call().await),
             [UPGRADE_FOR_SHARDS] => Some(self.shards().admin.answer_upgrade().await),
             [RELAYED, ..] => subscribers.and_then(|subscribers| subscribers.answer(message)),

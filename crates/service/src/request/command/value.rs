@@ -7,6 +7,7 @@ use firn_common::BoxFuture;
 use firn_common::cancellation::run_detached;
 use firn_common::wire::Wire;
 use firn_redis::context::Context;
+use firn_redis::context::wait::Unblock;
 use firn_redis::error::into_coded;
 use firn_redis::reply::Proto;
 use firn_redis::request::multi::CommandList;
@@ -181,17 +182,28 @@ impl Service {
         let may_publish =
             request.notify_flags != 0 || request.commands().scripts().next().is_some();
         if !may_publish {
-            return self.call_then_publish(request).await;
+            return self.call_then_publish(request, &Unblock::default()).await;
         }
         let service = self.clone();
-        let call = Box::pin(async move { service.call_then_publish(request).await });
+        let call = Box::pin(async move {
+            service
+                .call_then_publish(request, &Unblock::default())
+                .await
+        });
         run_detached(call)
             .await
             .ok_or_else(|| unacknowledged(None))?
     }
 
-    async fn call_then_publish(&self, request: Arc<CommandRequest>) -> Result<CommandResponse> {
-        let response = self.call(request).await.map_err(into_coded)?;
+    pub(crate) async fn call_then_publish(
+        &self,
+        request: Arc<CommandRequest>,
+        unblock: &Unblock,
+    ) -> Result<CommandResponse> {
+        let response = self
+            .call_until(request, unblock)
+            .await
+            .map_err(into_coded)?;
         self.inner.publisher.publish_events(&response.events).await;
         Ok(response)
     }
