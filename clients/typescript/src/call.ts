@@ -143,8 +143,8 @@ export class Call {
   private attempt(): Promise<Outcome> {
     const { dispatcher, route } = this.session;
     const lane: Lane = { kind: this.kind(), isGroupable: this.op !== undefined, plan: this.plan() };
-    // Waiters must not block a release, nor the renewals for a dead shard those for a healthy one.
-    this.connection ??= this.work.waitMs || this.transport.renewal ? UNCOUNTED : dispatcher.tryAcquire(lane);
+    // Waiters must not block a release.
+    this.connection ??= this.work.waitMs ? UNCOUNTED : dispatcher.tryAcquire(lane);
     this.waiter = undefined;
     if (this.connection) return this.sendAlone(lane.plan);
     const { signal } = this.transport;
@@ -154,6 +154,7 @@ export class Call {
   }
 
   private kind(): Kind {
+    if (this.transport.renewal) return 'renewal';
     // Behind a long queue, the key of a write in doubt would grow too old.
     if (this.work.isUrgent || this.retries?.policy.isInDoubt) return 'followUp';
     if (!this.work.op) return 'other';

@@ -10,7 +10,7 @@
  *
  * 1. At most `connections` requests are out. A free connection goes to the waiting queues in turn (round robin).
  * 2. Beyond that limit, a queue that has no request out may always send one. So if batches for a dead shard occupy
- *    all connections, gets, puts and commits still move.
+ *    all connections, gets, puts, commits and renewals of locks still move.
  * 3. A call that goes alone at once counts for no queue. It may wait for a dead shard, and must not use up rule 2.
  */
 
@@ -33,7 +33,7 @@ const UNGROUPED_PERIOD_MS = 10_000;
 const LARGEST_GROUPED_VALUE_BYTES = 16 * 1024;
 
 /** A follow-up continues a snapshot or a transaction, or repeats a write in doubt. */
-export type Kind = 'get' | 'write' | 'followUp' | 'other';
+export type Kind = 'get' | 'write' | 'followUp' | 'renewal' | 'other';
 
 /** Selects the queue of an attempt. */
 export interface Lane {

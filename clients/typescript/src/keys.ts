@@ -7,7 +7,7 @@
  */
 
 import type { BatchReply } from './batch.js';
-import type { Request } from './call.js';
+import type { Request, Work } from './call.js';
 import { type Consistency, withConsistency } from './consistency.js';
 import { ConditionFailed, FirnError, hasCode, OutcomeUnknown } from './errors.js';
 import { Exchange } from './exchange.js';
@@ -106,26 +106,26 @@ export function put(
 
 /** Sends a put or a delete, in a group or as a batch of one operation. Returns its version. */
 export async function writeKey(transport: Transport, path: string, op: Op, ownKey?: string): Promise<number> {
-  const reply = await sendOp(transport, path, op, ownKey);
+  const reply = await sendOp(transport, path, op, { ownKey });
   return ('index' in reply ? reply.version : reply.versions[0]) ?? 0;
 }
 
 /** Sends an increment in the same way. Returns the new value, as decimal digits. */
 export async function increment(transport: Transport, path: string, op: Op, ownKey?: string): Promise<string> {
-  const reply = await sendOp(transport, path, op, ownKey);
+  const reply = await sendOp(transport, path, op, { ownKey });
   const entry = entryOf('index' in reply ? reply.entry : reply.results?.[0]);
   if (entry) return entry.text();
   throw new OutcomeUnknown('outcome_unknown', 'the response has no value: check the address and any proxy');
 }
 
-async function sendOp(transport: Transport, path: string, op: Op, ownKey?: string): Promise<BatchReply | Line> {
+export async function sendOp(transport: Transport, path: string, op: Op, how: Partial<Work>) {
   try {
     return await transport.call<BatchReply | Line>({
       request: () => post(`${path}/batch`, { ops: [op] }),
       op: isGroupable(op) ? op : undefined,
       namespace: namespaceOf(path),
       isWrite: true,
-      ownKey,
+      ...how,
     });
   } catch (error) {
     throw error instanceof ConditionFailed ? error.about(readMember(op.key, op.key_b64)) : error;

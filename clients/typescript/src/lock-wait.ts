@@ -38,7 +38,8 @@ export async function acquire(transport: Transport, claim: Claim, ttlMs: number,
   const turn = new Notifier();
   const line = session.lockLines.getOrInsert(name, new Set()).add(turn);
   const first = () => line.values().next().value;
-  let isContended = first() !== turn;
+  // Most locks are free, so the first request is an ordinary call. For a contended one, that would cost a round trip.
+  let isContended = first() !== turn || session.busyLock === name;
   try {
     while (first() !== turn && time.timeLeftMs() > 0 && !signal?.aborted) await turn.wait(time.timeLeftMs(), signal);
     for (;;) {
@@ -48,6 +49,7 @@ export async function acquire(transport: Transport, claim: Claim, ttlMs: number,
         if (!(error instanceof FirnError && error.code === 'lock_busy')) throw error;
         if (time.timeLeftMs() === 0) return undefined;
         isContended = true;
+        session.busyLock = name;
         // The server has no room for another waiter.
         const pauseMs = error.problem?.retry_after_ms;
         if (pauseMs) await sleep(Math.min(pauseMs, time.timeLeftMs()), signal);

@@ -7,7 +7,7 @@
 import { Batch } from './batch.js';
 import { ConditionFailed, FirnError, OutcomeUnknown } from './errors.js';
 import { showKey } from './key-text.js';
-import { get } from './keys.js';
+import { get, sendOp } from './keys.js';
 import { acquire, type Claim } from './lock-wait.js';
 import { nameOf } from './namespace.js';
 import { keyOp, type Op, putOp } from './op.js';
@@ -16,7 +16,7 @@ import { Notifier, pauseAfter, Stopwatch } from './time.js';
 import { traced } from './tracing.js';
 import type { Transaction } from './transaction.js';
 import { post, Transport } from './transport.js';
-import { checkNames, checkOptions, type Key, keyBytes, type KeyLike, toBinary } from './values.js';
+import { checkNames, checkOptions, type Entry, type Key, keyBytes, type KeyLike, toBinary } from './values.js';
 
 /** Shares of the TTL. The store's clock may run faster than ours. */
 const HELD_SHARE = 0.9;
@@ -132,9 +132,8 @@ export class Lock {
 
   /** Lets a transaction commit only while this lock is held. Renewals cause no conflict. */
   async check(transaction: Transaction): Promise<void> {
-    const { path, key, holder } = this.claim;
-    const entry = await transaction.read('get', () => get(transaction.run.transport, path, key, { isUrgent: true }));
-    if (!entry || toBinary(entry.value) !== holder) throw this.lose();
+    const { path, holder } = this.claim;
+    await transaction.read('get', () => this.ownEntry(transaction.run.transport));
     transaction.run.lockChecks.set(holder, { ...holderCheck(this.claim), ns: nameOf(path) });
   }
 
@@ -144,10 +143,17 @@ export class Lock {
     await this.traced('extend_lock', () => this.rewrite(this.transport, ttlMs));
   }
 
-  release(): Promise<void> {
+  async release(): Promise<void> {
     this.isReleased = true;
     this.lease.end();
-    return this.traced('release_lock', () => this.ifHeld(this.transport, keyOp('delete', this.claim.key, {})));
+    const batch = new Batch().add(holderCheck(this.claim)).add(keyOp('delete', this.claim.key, {}));
+    await this.traced('release_lock', async () => {
+      try {
+        await batch.send(this.transport, this.claim.path, WITHOUT_WAITING);
+      } catch (error) {
+        throw error instanceof ConditionFailed ? this.lose() : error;
+      }
+    });
   }
 
   /** Releases the lock, unless `release` was called. So a block whose lock has expired ends with `lock_lost`. */
@@ -183,16 +189,29 @@ export class Lock {
     const start = new Stopwatch();
     // The store may apply a shorter TTL even if the call fails.
     if (ttlMs > 0 && ttlMs * HELD_SHARE < this.lease.msUntil(HELD_SHARE)) this.lease.restart(start, ttlMs);
-    await this.ifHeld(transport, putOp(this.claim.key, this.claim.holder, { ttlMs }));
+    let isWritten = false;
+    while (!isWritten) isWritten = await this.putIfUnchanged(transport, ttlMs);
     this.lease.restart(start, ttlMs);
   }
 
-  private async ifHeld(transport: Transport, write: Op): Promise<void> {
+  /** A get and a put share groups. So the renewals of many locks on a dead shard do not take all connections. */
+  private async putIfUnchanged(transport: Transport, ttlMs: number): Promise<boolean> {
+    const { path, key, holder } = this.claim;
+    const { version } = await this.ownEntry(transport);
     try {
-      await new Batch().add(holderCheck(this.claim)).add(write).send(transport, this.claim.path, WITHOUT_WAITING);
+      await sendOp(transport, path, putOp(key, holder, { ttlMs, ifVersion: version }), WITHOUT_WAITING);
+      return true;
     } catch (error) {
-      throw error instanceof ConditionFailed ? this.lose() : error;
+      if (error instanceof ConditionFailed) return false;
+      throw error;
     }
+  }
+
+  private async ownEntry(transport: Transport): Promise<Entry> {
+    const { path, key, holder } = this.claim;
+    const entry = await get(transport, path, key, { isUrgent: true });
+    if (!entry || toBinary(entry.value) !== holder) throw this.lose();
+    return entry;
   }
 
   /** Ends the lease, and returns the error that says so. */

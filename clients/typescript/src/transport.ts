@@ -21,7 +21,7 @@ export class Transport {
   constructor(
     readonly session: Session,
     readonly timeoutMs = session.timeoutMs,
-    /** The renewal of a lock waits for no other call, and leaves a silent node long before this TTL ends. */
+    /** The renewal of a lock has a queue of its own, and leaves a silent node long before this TTL ends. */
     readonly renewal?: { ttlMs: number },
     readonly signal?: AbortSignal,
   ) {

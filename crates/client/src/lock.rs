@@ -18,9 +18,10 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::Consistency;
 use crate::backoff::{pause_after, unique_id};
 use crate::batch::Batch;
-use crate::client::{Client, PutOptions};
+use crate::client::{Client, Condition, PutOptions};
 use crate::error::{Error, ErrorKind, Result};
 use crate::key::AsKey;
 pub(crate) use crate::lock::waiter::Lines;
@@ -209,12 +210,17 @@ impl Lock {
     /// # Errors
     /// Fails like [`Lock::extend`].
     pub async fn release(&self) -> Result<()> {
-        self.holder.end_lease();
-        let delete = Batch::new().delete(&self.holder.key);
-        let client = self.holder.client.untraced();
-        let span = self.holder.client.span("release_lock");
-        span.run(|| self.holder.write_if_held(&client, delete))
-            .await
+        let holder = &self.holder;
+        holder.end_lease();
+        let check = Batch::new().check_value(&holder.key, &holder.id);
+        let client = holder.client.untraced();
+        let release = || async {
+            match client.batch(check.delete(&holder.key)).await {
+                Err(error) if error.code() == Some(Code::ConditionFailed) => Err(holder.lose()),
+                outcome => outcome.map(drop),
+            }
+        };
+        holder.client.span("release_lock").run(release).await
     }
 }
 
@@ -222,7 +228,7 @@ impl Holder {
     /// Creates a holder that has no lease yet.
     fn new(client: &Client, key: Vec<u8>) -> Self {
         // A lease runs while a request is in a queue, so the requests of a lock do not queue behind new calls.
-        let mut client = client.following_up();
+        let mut client = client.following_up().consistency(Consistency::Linearizable);
         client.transport.settings.gives_way = false;
         Self {
             client,
@@ -244,18 +250,20 @@ impl Holder {
         Error::new(ErrorKind::LockLost, detail)
     }
 
-    async fn write_if_held(&self, client: &Client, write: Batch) -> Result<()> {
-        let check = Batch::new().check_value(&self.key, &self.id);
-        match client.batch(check.followed_by(write)).await {
-            Err(error) if error.code() == Some(Code::ConditionFailed) => Err(self.lose()),
-            outcome => outcome.map(drop),
-        }
-    }
-
+    /// A get and a put share groups. So the renewals of many locks on a dead shard do not take all connections.
     async fn rewrite(&self, client: &Client, ttl: Duration) -> Result<()> {
-        let options = PutOptions::default().with_ttl(ttl);
-        let put = Batch::new().put_with(&self.key, &self.id, &options);
-        self.write_if_held(client, put).await
+        while let Some(entry) = client.get(&self.key).await?
+            && entry.value == self.id
+        {
+            let options = PutOptions::default()
+                .with_condition(Condition::Version(entry.version))
+                .with_ttl(ttl);
+            match client.put_with(&self.key, self.id.clone(), &options).await {
+                Err(error) if error.code() == Some(Code::ConditionFailed) => {}
+                outcome => return outcome.map(drop),
+            }
+        }
+        Err(self.lose())
     }
 
     async fn extend(&self, client: &Client, ttl: Duration) -> Result<()> {

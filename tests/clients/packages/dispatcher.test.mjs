@@ -585,7 +585,7 @@ async function takeLocks(store, keys) {
   return holders;
 }
 
-test('a renewal waits neither for other calls nor for other renewals', async (context) => {
+test('renewals share groups, but not with other calls', async (context) => {
   const store = new ScriptedStore(context, { connections: 4 });
   const holders = await takeLocks(store, 'ab');
   store.occupy();
@@ -593,8 +593,12 @@ test('a renewal waits neither for other calls nor for other renewals', async (co
   track(store.db.get('x'));
   await store.takeOne();
   await store.pass(400);
-  const sent = (await store.take()).map(({ ops, headers }) => [ops[0].if_value, ops[1].value, headers['kv-max-wait']]);
-  assert.deepEqual(sent, holders.map((holder) => [holder, holder, '0']));
+  const gets = await store.takeOne();
+  assert.equal(keysOf(gets), 'ab');
+  holders.forEach((value, index) => gets.line({ index, entry: { key: 'ab'[index], value, version: 7 } }));
+  gets.end();
+  const puts = await store.takeOne();
+  assert.deepEqual([keysOf(puts), puts.ops[0].if_version, puts.headers['kv-max-wait']], ['ab', 7, '0']);
 });
 
 test('a renewal leaves a silent node after a twentieth of the TTL, whoever else answers', async (context) => {

@@ -90,12 +90,11 @@ test('waiters are served in the order of their arrival', async () => {
   assert.deepEqual(served, [0, 1, 2, 3, 4]);
 });
 
-test('taking, extending and releasing a free lock are one request each', async () => {
+test('taking and releasing a free lock are one request each', async () => {
   await scriptProxy();
   const lock = await new Client(PROXY).lock('lock', PATIENTLY);
-  await lock.extend(ttlMs);
   await lock.release();
-  assert.equal((await scriptProxy()).length, 3);
+  assert.equal((await scriptProxy()).length, 2);
 });
 
 test('a waiter that is cancelled, gives up or is killed gets no lock', async (context) => {
@@ -216,15 +215,13 @@ test('the lease begins when the wait has ended', async (context) => {
   assert.equal(call.value.isHeld, false);
 });
 
-test('a lock of unknown age is extended before it is returned', async (context) => {
+test('a lock of unknown age is checked before it is returned', async (context) => {
   const store = new ScriptedStore(context);
   const call = track(store.db.lock('lock', { ttlMs }));
   (await store.takeOne()).reply({ versions: [7] });
-  const extension = await store.takeOne();
-  assert.deepEqual([kindsOf(extension), call.hasEnded], [['check', 'put'], false]);
-  extension.apply();
+  (await store.takeOne()).refuse('not_found');
   await store.take();
-  assert.deepEqual([call.value.token, call.value.isHeld], [7, true]);
+  assert.equal(call.error.code, 'lock_lost');
 });
 
 test('a cancelled waiter closes its connection, and frees a lock that it may have got', async (context) => {

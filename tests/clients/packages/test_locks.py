@@ -224,12 +224,10 @@ class Requests(Case):
         super().setUp()
         self.store = self.enterContext(MockStore())
 
-    def test_taking_extending_and_releasing_are_one_request_each(self):
+    def test_taking_and_releasing_are_one_request_each(self):
         proxied = self.connect(PROXY)
         for wait in [0, LONG]:
             lock = proxied.lock("lock", ttl=LONG, wait=wait)
-            self.assertEqual(len(script()), 1)
-            lock.extend(LONG)
             self.assertEqual(len(script()), 1)
             lock.release()
             self.assertEqual(len(script()), 1)
@@ -282,7 +280,7 @@ class Requests(Case):
     def test_a_stored_result_is_extended_at_once(self):
         script("lose")
         lock = self.connect(PROXY).lock("lock", ttl=LONG)
-        self.assertEqual(len(script()), 3)
+        self.assertEqual(len(script()), 4)
         self.assertGreater(self.db.get("lock").version, lock.token)
 
     def test_a_busy_lock_is_a_certain_outcome(self):

@@ -17,6 +17,7 @@ from ._batch import Batch
 from ._errors import ConditionFailed, FirnError, shown
 from ._fork import Process, this_process
 from ._io import Io
+from ._keys import get
 from ._lock_wait import Contender
 from ._time import Stopwatch, pause_after
 from ._tracing import span
@@ -136,7 +137,9 @@ class AsyncLock:
         self._require_own_process()
         self._lease.end()
         with span(self._transport, self._path, "release_lock"):
-            await self._write(self._transport, self._if_held().delete(self._key))
+            batch = Batch()._check_value(self._key, self._holder).delete(self._key)
+            if not await self._write(self._transport, batch):
+                raise self._lose()
         self._is_released = True
 
     def _require_own_process(self) -> None:
@@ -148,16 +151,22 @@ class AsyncLock:
         self._lease.end()
         return FirnError("lock_lost", f"the lock {shown(self._key)} is no longer held")
 
-    def _if_held(self) -> Batch:
-        return Batch()._check_value(self._key, self._holder)
-
-    async def _write(self, transport: Transport, batch: Batch) -> None:
+    async def _write(self, transport: Transport, batch: Batch) -> bool:
+        """Returns whether the batch's condition held."""
         # Under gevent, a child inherits an extension that waits for its turn.
         self._require_own_process()
         try:
             await batch._send(transport, self._path, is_follow_up=True, headers=_NO_WAIT)
         except ConditionFailed:
-            raise self._lose() from None
+            return False
+        return True
+
+    async def _rewrite(self, transport: Transport, ttl: float) -> None:
+        # Gets share groups. So the renewals of many locks on a dead shard wait on one connection, and not on all.
+        while (entry := await get(transport, self._path, self._key)) and entry.value == self._holder:
+            if await self._write(transport, Batch().put(self._key, self._holder, ttl=ttl, if_version=entry.version)):
+                return
+        raise self._lose()
 
     async def _extend(self, transport: Transport, new_ttl: float | None = None) -> None:
         self._require_own_process()
@@ -167,7 +176,7 @@ class AsyncLock:
             # The store may apply a shorter TTL even if the call fails.
             if 0 < ttl * _HELD_SHARE < self._lease.time_until(_HELD_SHARE):
                 self._lease.restart(start, ttl)
-            await self._write(transport, self._if_held().put(self._key, self._holder, ttl=ttl))
+            await self._rewrite(transport, ttl)
             self._lease.restart(start, ttl)
 
     async def _renew(self) -> None:

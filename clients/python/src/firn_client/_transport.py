@@ -57,7 +57,7 @@ class Transport:
         return self._with(Limits(seconds, steps * _SHORTEST_SILENCE_LIMIT))
 
     def for_renewal(self, ttl: float, timeout: float) -> Self:
-        """A transport that waits for no other call, and leaves a silent node before a lock expires."""
+        """A transport that has a queue of its own, and leaves a silent node before a lock expires."""
         silence_limit = min(ttl * _RENEWAL_SILENCE_SHARE, self.limits.silence_limit)
         return self._with(Limits(timeout, max(_SHORTEST_SILENCE_LIMIT, silence_limit), is_renewal=True))
 

@@ -1,8 +1,8 @@
 //! Takes a lock with a put that waits in the server until the key is free, in the order of arrival.
 //!
-//! The first request does not wait, so a free lock needs no further connection. Each later one waits for up to a
-//! second, and keeps its place by saying how long the caller has waited so far. The callers of one client that wait for
-//! the same key stand in a local line, and only the first of them has a request.
+//! Unless the lock is known to be contended, the first request does not wait, and so needs no further connection. Each
+//! later one waits for up to a second, and keeps its place by saying how long the caller has waited so far. The callers
+//! of one client that wait for the same key stand in a local line, and only the first of them has a request.
 //!
 //! # Invariants
 //!
@@ -39,7 +39,11 @@ type Line = Arc<tokio::sync::Mutex<()>>;
 
 /// The lines of a client and its clones, one for each lock that has a waiter.
 #[derive(Debug, Default)]
-pub(crate) struct Lines(Mutex<BTreeMap<LockName, Line>>);
+pub(crate) struct Lines {
+    by_name: Mutex<BTreeMap<LockName, Line>>,
+    /// The last lock for which a caller had to wait.
+    last_busy: Mutex<LockName>,
+}
 
 /// A caller's share of a line. Dropping the last one removes the line.
 struct Place<'a> {
@@ -50,7 +54,7 @@ struct Place<'a> {
 
 impl Lines {
     fn join(&self, name: LockName) -> Place<'_> {
-        let line = Arc::clone(locked(&self.0).entry(name.clone()).or_default());
+        let line = Arc::clone(locked(&self.by_name).entry(name.clone()).or_default());
         Place {
             lines: self,
             name,
@@ -61,7 +65,7 @@ impl Lines {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        let mut lines = locked(&self.lines.0);
+        let mut lines = locked(&self.lines.by_name);
         // Give up the share under the lock, so that two callers that leave at once do not count each other.
         drop(std::mem::take(&mut self.line));
         if lines.get(&self.name).map(Arc::strong_count) == Some(1) {
@@ -84,18 +88,17 @@ impl Holder {
         let time_left = || wait.saturating_sub(since.elapsed());
         let name = (self.client.namespace_name().to_owned(), self.key.clone());
         let place = self.client.lock_lines.join(name);
-        let mut limit = Duration::ZERO;
+        let mut is_contended = *locked(&place.lines.last_busy) == place.name;
         let _turn = match place.line.try_lock() {
             Ok(turn) => Some(turn),
             Err(_) if wait.is_zero() => None,
-            // Another caller of this client wants the lock, so a request that does not wait would be in vain.
             Err(_) => {
-                let turn = timeout(wait, place.line.lock()).await.ok();
-                limit = time_left().min(ROUND);
-                turn
+                is_contended = true;
+                timeout(wait, place.line.lock()).await.ok()
             }
         };
         loop {
+            let limit = time_left().min(if is_contended { ROUND } else { Duration::ZERO });
             let busy = match self.put_when_free(ttl, since, limit).await {
                 Err(error) if error.code() == Some(Code::LockBusy) => error,
                 outcome => return outcome,
@@ -109,7 +112,8 @@ impl Holder {
                 let pause = with_jitter(Duration::from_millis(ms), random_fraction());
                 sleep(pause.min(time_left())).await;
             }
-            limit = time_left().min(ROUND);
+            is_contended = true;
+            locked(&place.lines.last_busy).clone_from(&place.name);
         }
     }
 
@@ -183,18 +187,16 @@ mod tests {
         let granted = r#"{"versions":[7],"waited_ms":0}"#;
         waiting.respond(200, "", granted).await;
         assert_eq!(second.await.unwrap().unwrap().token(), 7);
-        assert!(locked(&client.lock_lines.0).is_empty());
+        assert!(locked(&client.lock_lines.by_name).is_empty());
     }
 
     #[tokio::test]
-    async fn a_lock_of_unknown_age_is_extended_before_it_is_returned() {
+    async fn a_lock_of_unknown_age_is_checked_before_it_is_returned() {
         let mut mock = Mock::start().await;
         let waiter = spawn_waiter(&Client::connect(&mock.address).unwrap());
         let stored = r#"{"versions":[7]}"#;
         mock.next().await.respond(200, "", stored).await;
-        let extension = mock.next().await;
-        assert_eq!(extension.ops()[0]["if_value"], extension.ops()[1]["value"]);
-        extension.refuse(Code::ConditionFailed).await;
+        mock.next().await.return_value("another holder").await;
         let error = waiter.await.unwrap().unwrap_err();
         assert!(matches!(error.kind, ErrorKind::LockLost));
     }

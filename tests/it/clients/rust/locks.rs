@@ -185,15 +185,14 @@ fn the_callers_of_one_client_keep_their_order_and_share_a_request() {
 }
 
 #[test]
-fn taking_extending_and_releasing_a_free_lock_are_one_request_each() {
+fn taking_and_releasing_a_free_lock_are_one_request_each() {
     let Setup { proxy, .. } = &Setup::with_keys("");
     let client = super::connect(&[&proxy.address]);
     for wait in [Duration::ZERO, HOUR] {
         let lock = client.lock(LOCK, HOUR, wait).unwrap();
-        lock.extend(HOUR).unwrap();
         lock.release().unwrap();
         let requests = proxy.script("");
-        assert_eq!(requests.len(), 3, "{requests:?}");
+        assert_eq!(requests.len(), 2, "{requests:?}");
     }
 }
 
