@@ -10,6 +10,7 @@
 //! `UPDATE=1 cargo xtask compat` regenerates the archives. That is needed only after a change to the data below.
 
 mod capitals;
+mod clients;
 mod collections;
 mod documents;
 mod large_values;
