@@ -139,7 +139,7 @@ impl LogRetention {
         let is_exceeded =
             log.used_bytes > self.bytes && log.appended_bytes >= self.next_snapshot_at;
         if is_exceeded {
-            // A log that is extended stays above its budget. It takes no more snapshots than one that is purged to half.
+            // An extended log stays above its budget. It takes no more snapshots than one that is purged to half.
             let divisor = if self.extension_bytes() > 0 {
                 2
             } else {

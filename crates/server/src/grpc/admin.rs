@@ -3,7 +3,6 @@
 use firn_api::http::NamespaceBody;
 use firn_service::error::Result;
 
-use crate::grpc::kv;
 use crate::grpc::proto::stats_response::Level;
 use crate::grpc::proto::verify_response::Problem;
 use crate::grpc::proto::{
@@ -12,6 +11,7 @@ use crate::grpc::proto::{
     FlushResponse, GetNamespaceRequest, ListNamespacesRequest, ListNamespacesResponse, Namespace,
     StatsRequest, StatsResponse, VerifyRequest, VerifyResponse,
 };
+use crate::grpc::{kv, subject};
 use crate::http::RequestHandler;
 
 fn namespace(ns: NamespaceBody) -> Namespace {
@@ -70,7 +70,7 @@ pub(crate) async fn compact(
     let range = kv::non_empty_range(request.range)?;
     frontend
         .service
-        .compact(kv::namespace(&request.namespace), range)
+        .compact(subject::namespace(&request.namespace), range)
         .await?;
     Ok(CompactResponse {})
 }

@@ -8,12 +8,12 @@ use firn_service::request::batch::{Action, Append, Encoding, KvBatch, Op};
 use firn_service::request::kv::ValueType;
 use firn_service::{IdempotencyKey, Service};
 
-use crate::grpc::kv;
 use crate::grpc::proto::batch_request::op::Kind;
 use crate::grpc::proto::batch_request::{Op as ProtoOp, Put, expire, put};
 use crate::grpc::proto::multi_get_response::Found;
 use crate::grpc::proto::put_request::Expiry;
 use crate::grpc::proto::{BatchRequest, BatchResponse, Entry};
+use crate::grpc::{kv, subject};
 use crate::http::RequestHandler;
 
 pub(crate) async fn batch(
@@ -27,7 +27,7 @@ pub(crate) async fn batch(
     for (index, op) in request.ops.into_iter().enumerate() {
         ops.push(operation(service, op).map_err(|e| e.at(index))?);
     }
-    let namespace = kv::namespace(&request.namespace);
+    let namespace = subject::namespace(&request.namespace);
     let done = service
         .apply(KvBatch::new(namespace, ops), durability, key?)
         .await?;
@@ -120,7 +120,7 @@ pub(super) fn operation(service: &Service, op: ProtoOp) -> Result<Op> {
                     "delete_range: start, end or prefix is required; or use delete_all",
                 ));
             }
-            let range = kv::range(Some(range));
+            let range = subject::range(Some(range));
             (Bytes::new(), Action::DeleteRange { range })
         }
         Kind::DeleteAll(_) => {

@@ -4,9 +4,9 @@ use firn_service::IdempotencyKey;
 use firn_service::error::Result;
 use firn_service::redis::value::Reply;
 
-use crate::grpc::kv;
 use crate::grpc::proto::value::{Kind, List, Map, Pair};
 use crate::grpc::proto::{CommandRequest, CommandResponse, Value};
+use crate::grpc::subject;
 use crate::http::RequestHandler;
 
 pub(crate) async fn command(
@@ -14,7 +14,7 @@ pub(crate) async fn command(
     request: CommandRequest,
     key: Result<Option<IdempotencyKey>>,
 ) -> Result<CommandResponse> {
-    let namespace = kv::namespace(&request.namespace);
+    let namespace = subject::namespace(&request.namespace);
     let reply = frontend
         .for_commands()
         .command_with(namespace, &[request.words], key?)

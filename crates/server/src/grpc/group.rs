@@ -17,7 +17,7 @@ use crate::grpc::proto::group_response::{Failure, Outcome as ProtoOutcome};
 use crate::grpc::proto::{Entry, GroupRequest, GroupResponse, group_request};
 use crate::grpc::streaming::{self, ResponseStream};
 use crate::grpc::unary::{PREFIX_BYTES, finish_message};
-use crate::grpc::{BufferedCall, Reply, batch, kv, status};
+use crate::grpc::{BufferedCall, Reply, batch, kv, status, subject};
 use crate::http::RequestHandler;
 use crate::http::body::Chunks as _;
 use crate::http::group_reply::{GroupReply, Pieces};
@@ -61,7 +61,7 @@ impl ResponseStream for Responses {
         let calls = calls.map(|call| translate(service, call).map_err(|error| error.at(0)));
         let group = CallGroup {
             id: None,
-            namespace: kv::namespace(&request.namespace).to_owned(),
+            namespace: subject::namespace(&request.namespace).to_owned(),
             calls: calls.collect(),
             durability,
             consistency,

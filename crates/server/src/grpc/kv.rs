@@ -8,10 +8,10 @@ use firn_api::http::DOCUMENT_TYPE;
 use firn_engine::Durability as EngineDurability;
 use firn_service::error::{Error, Result};
 use firn_service::expiry::{Expiry as ServiceExpiry, checked_expiry};
-use firn_service::range::{Range, end_after};
+use firn_service::range::Range;
 use firn_service::request::batch::Wait;
 use firn_service::request::kv::{Condition, Content, ValueType, Write, WriteOptions};
-use firn_service::{Consistency, DEFAULT_NAMESPACE, IdempotencyKey, Service};
+use firn_service::{Consistency, IdempotencyKey, Service};
 
 use crate::grpc::proto::condition::Kind as ConditionKind;
 use crate::grpc::proto::multi_get_response::Found;
@@ -21,17 +21,9 @@ use crate::grpc::proto::{
     DeleteRangeResponse, DeleteRequest, DeleteResponse, Durability, Entry, GetRequest, GetResponse,
     KeyRange, MultiGetRequest, MultiGetResponse, PutRequest, PutResponse,
 };
+use crate::grpc::subject::{namespace, range};
 use crate::http::RequestHandler;
 use crate::http::request::Request;
-
-/// Maps an empty name to the default namespace.
-pub(crate) fn namespace(name: &str) -> &str {
-    if name.is_empty() {
-        DEFAULT_NAMESPACE
-    } else {
-        name
-    }
-}
 
 /// Converts the protobuf enum value to a consistency level.
 pub(crate) fn consistency(number: i32) -> Result<Consistency> {
@@ -118,20 +110,6 @@ pub(super) fn expiry(
             Some(checked_expiry(ms).map_err(|e| e.about("expires_at_ms"))?)
         }
     })
-}
-
-/// Converts a `KeyRange`. Absent fields leave the range unbounded.
-pub(crate) fn range(requested: Option<KeyRange>) -> Range {
-    let requested = requested.unwrap_or_default();
-    let mut end = requested.end.map(Vec::from);
-    if requested.include_end {
-        end = end.as_deref().and_then(end_after);
-    }
-    Range::new(
-        requested.start.map(Vec::from),
-        end,
-        requested.prefix.map(Vec::from),
-    )
 }
 
 /// Converts a `KeyRange` and rejects an empty range.

@@ -24,7 +24,7 @@ use crate::grpc::proto::{
 };
 use crate::grpc::streaming::{self, ResponseStream};
 use crate::grpc::unary::{PREFIX_BYTES, finish_message};
-use crate::grpc::{BufferedCall, Reply, kv};
+use crate::grpc::{BufferedCall, Reply, kv, subject};
 use crate::http::RequestHandler;
 use crate::http::filling::Filling;
 use crate::http::request::Request;
@@ -83,8 +83,8 @@ async fn open(
 ) -> Result<RangeScan<ProtoSink>> {
     let consistency = kv::consistency(request.consistency)?;
     let query = RangeQuery {
-        namespace: kv::namespace(&request.namespace).to_owned(),
-        range: kv::range(request.range),
+        namespace: subject::namespace(&request.namespace).to_owned(),
+        range: subject::range(request.range),
         reverse: request.reverse,
         keys_only: request.keys_only,
         limit: request.limit,

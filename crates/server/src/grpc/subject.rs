@@ -1,10 +1,36 @@
-//! Tells the slow log which keys a unary call concerns.
+//! Which namespace and keys a call concerns. The slow log is told both.
 
+use firn_service::DEFAULT_NAMESPACE;
+use firn_service::range::{Range, end_after};
+
+use crate::grpc::proto;
 use crate::grpc::proto::batch_request::Op;
 use crate::grpc::proto::batch_request::op::Kind;
-use crate::grpc::{kv, proto};
 use crate::http::request::Request;
 use crate::http::subject::Keys;
+
+/// Maps an empty name to the default namespace.
+pub(crate) fn namespace(name: &str) -> &str {
+    if name.is_empty() {
+        DEFAULT_NAMESPACE
+    } else {
+        name
+    }
+}
+
+/// Converts a `KeyRange`. Absent fields leave the range unbounded.
+pub(crate) fn range(requested: Option<proto::KeyRange>) -> Range {
+    let requested = requested.unwrap_or_default();
+    let mut end = requested.end.map(Vec::from);
+    if requested.include_end {
+        end = end.as_deref().and_then(end_after);
+    }
+    Range::new(
+        requested.start.map(Vec::from),
+        end,
+        requested.prefix.map(Vec::from),
+    )
+}
 
 /// A request message.
 pub(super) trait Described {
@@ -17,7 +43,7 @@ macro_rules! described {
         $(impl Described for proto::$message {
             fn describe(&self, running: &Request) {
                 let $request = self;
-                running.set_subject(kv::namespace(&self.namespace), $keys);
+                running.set_subject(namespace(&self.namespace), $keys);
             }
         })*
     };
@@ -29,7 +55,7 @@ described! {
     DeleteRequest |request| Keys::listed(Some(&request.key), 1);
     MultiGetRequest |request| Keys::listed(request.keys.first().map(|key| &key[..]), request.keys.len());
     BatchRequest |request| Keys::listed(request.ops.iter().find_map(key_of), request.ops.len());
-    DeleteRangeRequest |request| Keys::of_range(&kv::range(request.range.clone()));
+    DeleteRangeRequest |request| Keys::of_range(&range(request.range.clone()));
     CommandRequest |request| Keys::of_command(&request.words);
 }
 

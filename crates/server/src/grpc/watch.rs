@@ -29,7 +29,7 @@ use crate::grpc::proto::watch_event::{self, Delete, DeleteRange, DropNamespace, 
 use crate::grpc::proto::{WatchEvent, WatchRequest};
 use crate::grpc::streaming::{self, ResponseStream};
 use crate::grpc::unary::{PREFIX_BYTES, finish_message};
-use crate::grpc::{BufferedCall, Reply, kv};
+use crate::grpc::{BufferedCall, Reply, subject};
 use crate::http::RequestHandler;
 use crate::http::request::Request;
 
@@ -75,7 +75,7 @@ async fn open(
         let detail = "all_namespaces: cannot be combined with a namespace";
         return Err(Error::invalid(detail));
     }
-    let range = kv::range(request.range);
+    let range = subject::range(request.range);
     if range.is_empty() {
         let detail = "range: the start is not before the end";
         return Err(Error::invalid(detail));
@@ -92,7 +92,8 @@ async fn open(
         ended: None,
     };
     let query = WatchQuery {
-        namespace: (!request.all_namespaces).then(|| kv::namespace(&request.namespace).to_owned()),
+        namespace: (!request.all_namespaces)
+            .then(|| subject::namespace(&request.namespace).to_owned()),
         range,
         from: request.from_version,
     };

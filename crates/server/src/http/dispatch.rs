@@ -24,14 +24,14 @@ use hyper::body::Incoming;
 use crate::http::body::Upload;
 use crate::http::calls::Listed;
 use crate::http::hints::Hints;
-use crate::http::query::Params;
+use crate::http::query::{Params, key_of};
 use crate::http::request::Request;
 use crate::http::route::{ShardRoute, Target, not_found};
 use crate::http::subject::Keys;
 use crate::http::{
     HttpFrontend, Reply, RequestHandler, admin, batch, cluster, coding, command, console,
-    discard_body, empty, group, json, key_of, kv, openapi, permissions, problem, range, rate,
-    routing, shards, text_page, transaction, users, watch,
+    discard_body, empty, group, json, kv, openapi, permissions, problem, range, rate, routing,
+    shards, text_page, transaction, users, watch,
 };
 use crate::net::timeouts::Activity;
 use crate::telemetry::health;

@@ -14,10 +14,10 @@ use http::{HeaderValue, StatusCode};
 
 use crate::http::body::{ReplyBody, Upload, receive};
 use crate::http::problem::etag;
-use crate::http::query::Params;
+use crate::http::query::{Params, key_of};
 use crate::http::request::Request;
 use crate::http::write_headers::{ATTEMPT_PARAMETER, KEY_PARAMETER, key_or_first_attempt};
-use crate::http::{Reply, RequestHandler, add_consistency, empty, key_of, written};
+use crate::http::{Reply, RequestHandler, add_consistency, empty, written};
 
 /// `GET` and `HEAD`: hyper leaves the body of a `HEAD` reply out.
 pub(crate) async fn get(

@@ -53,7 +53,7 @@ use firn_api::http::{KV_CONSISTENCY, KV_DURABILITY, KV_VERSION, Object, StatsRep
 use firn_api::text;
 use firn_common::tasks;
 use firn_engine::Durability;
-use firn_service::error::{Error, Result};
+use firn_service::error::Result;
 use firn_service::{Caller, Consistency, Core, Service, durability_name};
 use http::header::{CONTENT_TYPE, EXPECT};
 use http::request::Parts;
@@ -253,17 +253,6 @@ pub(crate) async fn discard_body(parts: &Parts, mut body: Upload, code: &str) ->
         return false;
     }
     drain(&mut body).await
-}
-
-/// Decodes a key from a path.
-pub(crate) fn key_of(raw: &str, base64: bool) -> Result<Bytes> {
-    let broken = |e: String| Error::new(Code::InvalidEncoding, format!("key: {e}"));
-    let bytes = text::percent_decode(raw).map_err(broken)?;
-    if !base64 {
-        return Ok(bytes.into());
-    }
-    let text = String::from_utf8(bytes).map_err(|_| broken("not base64url".into()))?;
-    Ok(text::base64url_decode(&text).map_err(broken)?.into())
 }
 
 pub(crate) fn empty(status: StatusCode) -> Reply {

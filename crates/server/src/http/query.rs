@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use bytes::Bytes;
 use firn_api::code::Code;
 use firn_api::{duration, size, text};
 use firn_engine::Durability;
@@ -12,6 +13,17 @@ use firn_service::error::{Error, Result};
 use firn_service::range::{Range, end_after};
 use firn_service::request::batch::Wait;
 use firn_service::{Consistency, Core};
+
+/// Decodes a key from a path.
+pub(crate) fn key_of(raw: &str, base64: bool) -> Result<Bytes> {
+    let broken = |e: String| Error::new(Code::InvalidEncoding, format!("key: {e}"));
+    let bytes = text::percent_decode(raw).map_err(broken)?;
+    if !base64 {
+        return Ok(bytes.into());
+    }
+    let text = String::from_utf8(bytes).map_err(|_| broken("not base64url".into()))?;
+    Ok(text::base64url_decode(&text).map_err(broken)?.into())
+}
 
 /// The parameters of a request.
 #[derive(Debug)]

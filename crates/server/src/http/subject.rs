@@ -5,8 +5,7 @@ use firn_service::redis::table::COMMANDS;
 use firn_service::traffic::slow_log::MAX_WORD_BYTES;
 use http::Uri;
 
-use crate::http::key_of;
-use crate::http::query::Params;
+use crate::http::query::{Params, key_of};
 use crate::http::route::Target;
 
 /// The parameters that state a range.

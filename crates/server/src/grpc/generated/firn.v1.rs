@@ -91,8 +91,8 @@ pub struct PutRequest {
     /// json or ReJSON-RL stores the value as a JSON document. Empty means a string.
     #[prost(string, tag = "8")]
     pub r#type: ::prost::alloc::string::String,
-    /// With Condition.absent: how long to wait for the key to be free, in the order of arrival. The call then fails with
-    /// the reason lock_busy. A TTL counts from the write.
+    /// With Condition.absent: how long to wait for the key to be free, in the order of arrival. The call then fails
+    /// with the reason lock_busy. A TTL counts from the write.
     #[prost(uint64, optional, tag = "9")]
     pub wait_ms: ::core::option::Option<u64>,
     /// With wait_ms: how long earlier calls have waited, to keep their place.
@@ -121,8 +121,8 @@ pub struct PutResponse {
     /// The durability with which the write was acknowledged.
     #[prost(enumeration = "Durability", tag = "2")]
     pub durability: i32,
-    /// With wait_ms: at least this long has passed between the call and the write. Unset if an earlier call with the same
-    /// idempotency key has made the write.
+    /// With wait_ms: at least this long has passed between the call and the write. Unset if an earlier call with the
+    /// same idempotency key has made the write.
     #[prost(uint64, optional, tag = "3")]
     pub waited_ms: ::core::option::Option<u64>,
 }
