@@ -322,6 +322,13 @@ impl Client {
         /// ```
         read_range(options: ScanOptions) -> Snapshot;
         /// Reads one page of a range, with cursors that lead forwards and backwards.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// client.put("a", "1")?;
+        /// assert_eq!(client.page(Default::default(), None)?.entries[0].key, "a");
+        /// # Ok(()) });
+        /// ```
         page(options: ScanOptions, cursor: Option<&str>) -> Page;
         /// Counts the keys of a range.
         ///
@@ -445,6 +452,12 @@ impl Client {
         /// ```
         stats() -> StatsReply;
         /// Returns the keys with the most conflicts, and the load by user and namespace.
+        ///
+        /// ```
+        /// # firn_testkit::example::server().run_blocking(|client| {
+        /// assert!(client.top(20)?.conflicts.is_empty());
+        /// # Ok(()) });
+        /// ```
         top(limit: u64) -> TopReply;
         /// Flushes memtables to SSTables.
         ///

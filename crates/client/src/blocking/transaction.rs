@@ -43,6 +43,13 @@ impl Client {
 
     /// Blocking version of [`crate::Client::transact_results`].
     ///
+    /// ```
+    /// # firn_testkit::example::server().run_blocking(|client| {
+    /// let (index, commit) = client.transact_results(|tx| Ok::<_, firn_client::Error>(tx.increment("orders", 1)))?;
+    /// assert_eq!(commit.results[index].as_ref().unwrap().value, "1");
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails like the asynchronous method.
     pub fn transact_results<T, E: From<Error>>(

@@ -224,7 +224,8 @@ mod tests {
         assert_eq!(
             derived,
             "memory=84MiB threads.background=2 threads.resp=8 threads.cluster=4 limits.value_bytes=8MiB \
-             limits.body_bytes=8MiB limits.inflight_bytes=28MiB limits.watches=84 limits.connections=4096"
+             limits.body_bytes=8MiB limits.inflight_bytes=28MiB limits.watches=84 limits.waiters=1024 \
+             limits.connections=4096"
         );
         let node = fitted(&[("peer_addr", "127.0.0.1:1")], &machine(256, 2));
         assert_eq!(node.memory_bytes, 60 * MIB);
