@@ -441,6 +441,15 @@ impl Core {
         ledger.failed_with_bytes = Some(ledger.last.free_bytes);
     }
 
+    /// Whether giving up the log could help. It cannot if only one write waits, which would not fit even then.
+    pub(crate) fn could_log_make_room(&self) -> crate::Result<bool> {
+        let segments = self.log()?.segments();
+        let log_bytes: u64 = segments.iter().map(|(_, bytes)| bytes).sum();
+        let balance = self.measure_space();
+        let wanted_bytes = self.space.ledger.lock().wanted_bytes;
+        Ok(balance.is_at_limit() || wanted_bytes <= balance.writable_bytes + log_bytes / COPIES)
+    }
+
     /// Whether a flush is worth trying. Memtables that are larger than the free space may still fit once compressed.
     pub(crate) fn may_flush_fit(&self) -> bool {
         let free_bytes = self.space.ledger.lock().last.free_bytes;

@@ -533,6 +533,10 @@ impl Fs for FaultFs {
         })
     }
 
+    fn has_other_links(&self, path: &Path) -> Result<bool> {
+        self.shared.inner.has_other_links(path)
+    }
+
     fn modified_ns(&self, path: &Path) -> Result<Option<u64>> {
         self.shared.inner.modified_ns(path)
     }

@@ -127,6 +127,10 @@ impl Fs for GuardedFs {
         self.checked(path)?.exists(path)
     }
 
+    fn has_other_links(&self, path: &Path) -> Result<bool> {
+        self.checked(path)?.has_other_links(path)
+    }
+
     fn modified_ns(&self, path: &Path) -> Result<Option<u64>> {
         self.checked(path)?.modified_ns(path)
     }

@@ -917,6 +917,12 @@ impl Fs for MemFs {
         })
     }
 
+    fn has_other_links(&self, path: &Path) -> Result<bool> {
+        self.run("look up", path, |state| {
+            Ok(state.file(state.resolve(path)?)?.links > 1)
+        })
+    }
+
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.run("sync directory", dir, |state| {
             let id = state.resolve(dir)?;

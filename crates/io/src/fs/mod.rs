@@ -206,6 +206,11 @@ pub trait Fs: Send + Sync + Debug {
         let _ = path;
         Ok(None)
     }
+    /// Whether a file has another name, so that removing this one frees no space.
+    fn has_other_links(&self, path: &Path) -> Result<bool> {
+        let _ = path;
+        Ok(false)
+    }
     /// Makes creations, renames, links and removals in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
     /// Takes an advisory lock on `path`, creating the file if necessary, until the guard is dropped. Fails with

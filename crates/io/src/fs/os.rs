@@ -179,6 +179,10 @@ impl Fs for OsFs {
         on("look up", path, path.try_exists())
     }
 
+    fn has_other_links(&self, path: &Path) -> Result<bool> {
+        Ok(on("look up", path, fs::metadata(path))?.nlink() > 1)
+    }
+
     fn modified_ns(&self, path: &Path) -> Result<Option<u64>> {
         let found = on("look up", path, fs::metadata(path))?;
         let seconds = u64::try_from(found.mtime()).unwrap_or_default();

@@ -166,6 +166,10 @@ impl Fs for SlowFs {
         self.0.inner.exists(path)
     }
 
+    fn has_other_links(&self, path: &Path) -> Result<bool> {
+        self.0.inner.has_other_links(path)
+    }
+
     fn modified_ns(&self, path: &Path) -> Result<Option<u64>> {
         self.0.inner.modified_ns(path)
     }

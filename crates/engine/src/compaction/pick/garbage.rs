@@ -66,6 +66,7 @@
 //!   intact. Garbage is recomputed from the SSTables' references. The debt exists only in memory, and restarts at zero.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 
 use super::room::MAX_COST;
 use super::{BLOB_SCORE, PickOptions, Picker, Plan, PlanKind, Reason};
@@ -204,7 +205,10 @@ impl Victims {
         } else if garbage_bytes(version) > ratio * version.blob_bytes() as f64 {
             score = Some(BLOB_SCORE);
         }
-        let blobs = worst_first(version, ratio);
+        let mut blobs = worst_first(version, ratio);
+        if options.room.is_tight {
+            blobs.retain(|blob| !blob.file.is_shared.load(Ordering::Relaxed));
+        }
         if blobs.is_empty() {
             return Self::default();
         }

@@ -14,6 +14,7 @@
 //! These plans end, because each moves entries down or leaves files that overlap fewer files of the next level.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::{MAX_TABLES, PickOptions, Picker, Plan, PlanKind, Reason, bytes_with_blobs, hull_of};
 use crate::base::key::SeqNo;
@@ -227,13 +228,17 @@ impl<T, B> Picker<'_, T, B> {
         let mut offer = |plan: Option<Plan<T>>| {
             let Some(plan) = plan else { return };
             let mut freed_bytes = 0;
+            let mut shared_bytes = 0;
             for (level, file) in plan.files_with_levels() {
+                if plan.kind == PlanKind::Merge && file.is_shared.load(Ordering::Relaxed) {
+                    shared_bytes += file.meta.file_bytes;
+                }
                 freed_bytes += self.own_garbage_bytes(file);
                 if level < plan.output_level {
                     freed_bytes += self.gain(level, file);
                 }
             }
-            best.offer(plan, freed_bytes);
+            best.offer(plan, freed_bytes.saturating_sub(shared_bytes));
         };
         let reason = Reason::Tombstones;
         if reserved_level.is_none() {

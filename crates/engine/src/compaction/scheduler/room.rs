@@ -3,24 +3,27 @@
 //! | Space is | Compactions | Writers |
 //! |---|---|---|
 //! | ample | run as usual, in steps that fit | run freely |
-//! | tight | also collect almost any garbage | are slowed while jobs run, so that they rarely reach the limit |
+//! | tight | also collect almost any garbage that no checkpoint has | are slowed while jobs run, so that they rarely reach the limit |
 //! | at the limit | the same; then the memtables are flushed, and the log is no longer kept for watches | wait |
 //! | full: at the limit, with nothing left to do | also follow every delete | puts are refused |
 //!
 //! While the disk is full, a timer measures it, and flushes new deletes. It writes nothing if nothing has changed.
 
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use firn_io::exec::{Lane, Priority};
 
 use crate::base::error::Result;
 use crate::base::event::Event;
+use crate::base::filenames::{blob_path, sstable_path};
 use crate::compaction::scheduler::{DISK_FULL_RETRY, complete_drops, schedule};
 use crate::compaction::{idle_log, survey};
 use crate::core::space::Balance;
 use crate::core::{Core, WorkState};
+use crate::tree::Levels;
 
 /// While space is tight, writers would need this long to use up what is left at their present rate.
 const SLOWDOWN: Duration = Duration::from_secs(4);
@@ -124,8 +127,27 @@ pub(crate) fn review(core: &Arc<Core>) {
     if balance.room.is_tight {
         for tree in core.trees.load().iter() {
             survey::estimate_garbage(core, tree);
+            mark_shared_files(core, &tree.state().levels.clone());
             core.overview.look_at(tree.id);
         }
+    }
+}
+
+/// Finds the files that checkpoints have too. Blocks.
+fn mark_shared_files(core: &Core, levels: &Levels) {
+    let mark = |is_shared: &AtomicBool, path: PathBuf| {
+        // A file that is missing has just been replaced.
+        let has_links = core.env.fs.has_other_links(&path).unwrap_or(false);
+        is_shared.store(has_links, Ordering::Relaxed);
+    };
+    for (_, table) in levels.all_files() {
+        mark(&table.is_shared, sstable_path(&core.dir, table.meta.id));
+    }
+    for blob in levels.blobs() {
+        mark(
+            &blob.file.is_shared,
+            blob_path(&core.dir, blob.file.meta.id),
+        );
     }
 }
 
@@ -158,7 +180,7 @@ pub(super) fn settle(core: &Arc<Core>) {
     // A failure here recurs and is reported after the next flush.
     let _ = core.run_as_job(|| {
         core.removals.finish();
-        if core.space.retains_log.swap(false, Ordering::Relaxed) {
+        if core.could_log_make_room()? && core.space.retains_log.swap(false, Ordering::Relaxed) {
             core.trim_log()?;
         }
         free_oversized_segment(core)

@@ -340,6 +340,8 @@ pub struct LevelFile<T = ()> {
     pub(crate) skipped_expired: AtomicU64,
     /// Set once skipping the file's expired entries has cost scans as much as rewriting the file would.
     pub(crate) slows_scans: AtomicBool,
+    /// Whether a checkpoint has the file too, so that rewriting it frees nothing. Kept current while space is tight.
+    pub(crate) is_shared: AtomicBool,
     obsolete: AtomicBool,
     purger: Option<Purger>,
 }
@@ -359,6 +361,7 @@ impl<T> LevelFile<T> {
             has_other_compression: OnceLock::new(),
             skipped_expired: AtomicU64::new(0),
             slows_scans: AtomicBool::new(false),
+            is_shared: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
             purger,
         }
@@ -519,6 +522,8 @@ impl<T> fmt::Debug for LevelFile<T> {
 pub struct BlobFile<B = ()> {
     /// The file's metadata in the manifest.
     pub meta: BlobMeta,
+    /// As [`LevelFile::is_shared`].
+    pub(crate) is_shared: AtomicBool,
     reader: OnceLock<B>,
     obsolete: AtomicBool,
     purger: Option<Purger>,
@@ -529,6 +534,7 @@ impl<B> BlobFile<B> {
     pub fn new(meta: BlobMeta, purger: Option<Purger>) -> Self {
         Self {
             meta,
+            is_shared: AtomicBool::new(false),
             reader: OnceLock::new(),
             obsolete: AtomicBool::new(false),
             purger,

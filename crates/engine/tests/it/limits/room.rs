@@ -318,6 +318,67 @@ fn a_large_put_waits_for_the_space_of_deleted_ones() {
 }
 
 #[test]
+fn a_put_that_can_never_fit_leaves_the_log_to_watches() {
+    let fixture = Fixture::new(1);
+    fixture.disk.set_capacity(64 * MIB);
+    let options = Options {
+        changefeed_bytes: 64 * MIB,
+        ..Options::default()
+    };
+    let db = fixture.open(options).unwrap();
+    let mut value = vec![0; (40 * MIB) as usize];
+    Rng::new(1).fill_bytes(&mut value);
+    for (key, part) in (0..50).zip(value.chunks((100 * KIB) as usize)) {
+        db.put(&key_of(key), part).unwrap();
+    }
+    let oldest = db.oldest_watchable().unwrap();
+    assert!(matches!(db.put(b"large", &value), Err(Error::DiskFull(_))));
+    assert_eq!(db.oldest_watchable().unwrap(), oldest);
+}
+
+/// Fills half of a disk, makes a checkpoint, and may delete a tenth of the keys. Returns how many new keys fit then,
+/// and how many more once the checkpoint is gone.
+fn keys_that_fit_beside_a_checkpoint(value_bytes: u64, deletes: bool) -> (usize, usize) {
+    let fixture = Fixture::new(1);
+    fixture.disk.set_capacity(64 * MIB);
+    let db = fixture.open(Options::default()).unwrap();
+    let put = |key: &u64| {
+        let mut value = vec![0; value_bytes as usize];
+        Rng::new(*key).fill_bytes(&mut value);
+        fixture.step(1);
+        db.put(format!("{key:08}").as_bytes(), &value).is_ok()
+    };
+    let old_keys = 32 * MIB / value_bytes;
+    assert!((0..old_keys).all(|key| put(&key)));
+    db.flush().unwrap();
+    db.checkpoint_to("/checkpoint").unwrap();
+    for key in (0..old_keys).step_by(10).filter(|_| deletes) {
+        db.delete(format!("{key:08}").as_bytes()).unwrap();
+    }
+    let mut new_keys = old_keys..;
+    let beside = new_keys.by_ref().take_while(put).count();
+
+    fixture.disk.remove_dir_all("/checkpoint".as_ref()).unwrap();
+    for _ in 0..SETTLE_SECONDS {
+        fixture.clock.advance(Duration::from_secs(1));
+        fixture.step(u64::MAX);
+    }
+    (beside, new_keys.take_while(put).count())
+}
+
+#[test]
+fn garbage_that_a_checkpoint_has_too_is_collected_only_after_it() {
+    for value_bytes in [3_000, 20 * KIB] {
+        let (without_garbage, _) = keys_that_fit_beside_a_checkpoint(value_bytes, false);
+        let (beside, later) = keys_that_fit_beside_a_checkpoint(value_bytes, true);
+        let counts = format!("{value_bytes}: {without_garbage}, {beside} and {later}");
+        // The compactions of L0 still rewrite a few files that the deletes overlap.
+        assert!(beside * 4 > without_garbage * 3, "{counts}");
+        assert!(beside + later > without_garbage, "{counts}");
+    }
+}
+
+#[test]
 fn the_sizing_guide_has_the_formula_that_is_checked() {
     let guide = include_str!("../../../../../docs/guides/size.md");
     let formula = format!("disk = {DISK_PER_DATA} \u{d7} data + {FIXED_MIB} MiB");
