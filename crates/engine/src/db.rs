@@ -951,6 +951,15 @@ impl Db {
         self.core().oldest_watchable()
     }
 
+    /// Like [`Db::oldest_watchable`], for a watch that may also read an external log.
+    #[doc(hidden)]
+    pub fn oldest_resumable(&self) -> Result<SeqNo> {
+        let oldest = self.oldest_watchable()?;
+        let external = self.core().external.as_ref();
+        let in_log = external.and_then(|external| external.log.oldest_change());
+        Ok(in_log.map_or(oldest, |in_log| in_log.min(oldest)))
+    }
+
     /// Retains the WAL from version `from` regardless of age, up to `max_bytes`, unless the disk is full. `others`
     /// limits [`Options::changefeed_bytes`], the retention for other readers. Each call overrides the previous one.
     /// Errors: as for [`Db::watch`].

@@ -11,33 +11,31 @@
 //!
 //! # What a crash leaves
 //!
-//! The engine opens with the highest limits, and this task only lowers them. A file has the time of the last watch. If
-//! it is lost, the store counts as not watched until it is watched again.
+//! The engine opens with the highest limits, and this task only lowers them. A [file](record) has the time of the last
+//! watch. If it is lost, the store counts as not watched until it is watched again.
 
-use std::collections::VecDeque;
-use std::path::{Path, PathBuf};
+mod record;
+
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use firn_engine::SeqNo;
 use firn_engine::feed::FeedLimit;
-use firn_io::fs::{Fs, OpenMode, number_file};
-use firn_replica::{WATCHED_FILE, WATCHED_MAGIC};
+use firn_replica::WATCHED_FILE;
 use firn_service::Core;
 use firn_service::error::Result;
 
 use crate::config::{AUTO, Config};
 use crate::http::HttpFrontend;
+use crate::retention::record::Record;
 
 const UNWATCHED_BYTES: u64 = 64 << 20;
 const UNWATCHED_AGE: Duration = Duration::from_secs(600);
 const WATCHED_AGE: Duration = Duration::from_secs(3_600);
 const DISK_DIVISOR: u64 = 20;
 const WRITABLE_DIVISOR: u64 = 4;
-/// How often a node tells the others of its watches, and how much the time in the file may lag.
+/// How often a node tells the others of its watches, and saves its file.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// The most samples from which the metric is computed.
-const MAX_SAMPLES: usize = 4_096;
 
 /// The settings `changefeed.bytes` and `changefeed.age`. `None` is `auto`.
 #[derive(Clone, Copy, Debug)]
@@ -81,46 +79,15 @@ impl Policy {
     }
 }
 
-/// The store's last version at some monotonic times, oldest first.
-#[derive(Debug, Default)]
-struct Samples(VecDeque<(Duration, SeqNo)>);
-
-impl Samples {
-    /// Adds a sample. Returns for how long a consumer may have been away, if watches can begin at `oldest`.
-    fn resumable(&mut self, now: Duration, last: SeqNo, oldest: SeqNo) -> Duration {
-        let samples = &mut self.0;
-        if samples.len() == MAX_SAMPLES {
-            *samples = samples.iter().copied().step_by(2).collect();
-        }
-        if samples.back().is_none_or(|(_, known)| *known != last) {
-            samples.push_back((now, last));
-        }
-        while samples
-            .pop_front_if(|(_, seen)| seen.0 + 1 < oldest.0)
-            .is_some()
-        {}
-        samples.front().map_or(Duration::ZERO, |(at, _)| now - *at)
-    }
-}
-
-fn save(fs: &dyn Fs, path: &Path, watched_ms: u64) -> firn_io::Result<()> {
-    let mode = if fs.exists(path)? {
-        OpenMode::ReadWrite
-    } else {
-        OpenMode::CreateNew
-    };
-    let file = fs.open(path, mode)?;
-    file.write_at(&number_file::encode(WATCHED_MAGIC, watched_ms), 0)
-}
-
 /// The state of the task that decides.
 pub(crate) struct Retention {
     frontend: Arc<HttpFrontend>,
     pub(crate) policy: Policy,
     path: PathBuf,
-    /// The time in the file. `None` until it was read.
-    saved_ms: Option<u64>,
-    samples: Samples,
+    /// `None` until the file was read.
+    record: Option<Record>,
+    /// The monotonic time from which the file may be written again.
+    save_at: Duration,
 }
 
 impl Retention {
@@ -129,8 +96,8 @@ impl Retention {
             frontend: Arc::clone(frontend),
             policy: Policy::of(config),
             path: config.data_dir.join(WATCHED_FILE),
-            saved_ms: None,
-            samples: Samples::default(),
+            record: None,
+            save_at: Duration::ZERO,
         }
     }
 
@@ -139,12 +106,12 @@ impl Retention {
         let HttpFrontend { core, metrics, .. } = &*self.frontend;
         let store = core.store();
         let fs = &*store.parts.fs;
-        let saved_ms = self.saved_ms.get_or_insert_with(|| {
-            let saved_ms = number_file::read(fs, &self.path, WATCHED_MAGIC).unwrap_or(0);
+        let record = self.record.get_or_insert_with(|| {
+            let record = Record::read(fs, &self.path);
             // The clock may have been set back.
-            let saved_ms = saved_ms.min(store.clock().unix_ms());
-            core.watched().record(saved_ms);
-            saved_ms
+            let watched_ms = record.watched_ms().min(store.clock().unix_ms());
+            core.watched().record(watched_ms);
+            record
         });
         let watched_ms = core.watched().last().anywhere_ms;
         let is_watched = self.policy.recent(core, watched_ms).is_some();
@@ -155,20 +122,14 @@ impl Retention {
                 .limit(is_watched, is_watched.then(disk).flatten()),
         );
 
-        let is_due = |watched_ms: &u64| {
-            Duration::from_millis(watched_ms.saturating_sub(*saved_ms)) > REFRESH_INTERVAL
-        };
-        if let Some(watched_ms) = watched_ms.filter(is_due) {
-            *saved_ms = watched_ms;
-            if let Err(error) = save(fs, &self.path, watched_ms) {
+        let resumable = record.resumable(store.time_ms(), db.last_seqno(), db.oldest_resumable()?);
+        let now = store.clock().monotonic();
+        if let Some(watched_ms) = watched_ms.filter(|_| is_watched && now >= self.save_at) {
+            self.save_at = now + REFRESH_INTERVAL;
+            if let Err(error) = record.save(fs, &self.path, watched_ms) {
                 tracing::debug!(%error, "the time of the last watch was not saved");
             }
         }
-
-        let oldest = db.oldest_watchable()?;
-        let resumable = self
-            .samples
-            .resumable(store.clock().monotonic(), db.last_seqno(), oldest);
         metrics
             .resumable_seconds
             .set(resumable.as_secs().cast_signed());
@@ -212,23 +173,5 @@ mod tests {
         };
         assert_eq!(policy.limit(false, None), expected);
         assert_eq!(policy.limit(true, Some((100 * GIB, 90 * GIB))), expected);
-    }
-
-    #[test]
-    fn the_metric_reaches_back_to_the_first_sample_whose_next_version_is_retained() {
-        let mut samples = Samples::default();
-        let mut resumable = |second, last, oldest| {
-            let now = Duration::from_secs(second);
-            samples.resumable(now, SeqNo(last), SeqNo(oldest)).as_secs()
-        };
-        assert_eq!(resumable(0, 10, 1), 0);
-        assert_eq!(resumable(5, 20, 11), 5);
-        assert_eq!(resumable(9, 30, 12), 4);
-        // An idle store can be resumed for ever.
-        assert_eq!(resumable(1_000, 30, 31), 991);
-        for second in 1_001..20_000 {
-            assert_eq!(resumable(second, second, 31), second - 9);
-        }
-        assert!(samples.0.len() <= MAX_SAMPLES);
     }
 }

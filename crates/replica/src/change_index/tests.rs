@@ -227,6 +227,7 @@ fn retention_exceeds_the_memory_and_is_bounded_without_a_copy_of_the_values() {
     let replica = Replica::start(&disk);
     let oldest = replica.resume(1).unwrap_err();
     assert!((9..=13).contains(&oldest), "{oldest}");
+    assert_eq!(replica.machine.db().oldest_resumable().unwrap().0, oldest);
     assert_eq!(replica.resume(oldest).unwrap(), seen[oldest as usize - 1..]);
     assert_eq!(
         replica.index().trim(600_000, TEN_MINUTES).first_index,
