@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use firn_backup::records::{self, Home};
 use firn_io::Env;
+use firn_io::lead::Lead;
 use firn_service::data_time;
 
 use crate::exit::Result;
@@ -47,7 +48,7 @@ pub(crate) fn run(args: &CheckpointArgs) -> Result<()> {
             // Give the store an ID, so that backups of its checkpoints are recognized as one store. A failure is
             // ignored: the checkpoint works without an ID.
             let _ = records::ensure_identity(&db, &env, &Home::directory(&dir));
-            data_time::checkpoint(&*env.fs, &db, &target, time_ms)?;
+            data_time::checkpoint(&*env.fs, &db, &target, time_ms, Lead::of(db.clock()))?;
             db.close()?;
             target.display().to_string()
         }

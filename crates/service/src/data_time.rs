@@ -12,16 +12,28 @@ use std::path::Path;
 use firn_engine::Db;
 use firn_io::fs::Fs;
 use firn_io::fs::owner::read_prefix;
+use firn_io::lead::Lead;
+use firn_io::stable_clock;
 
 const FILE: &str = "DATA-TIME";
 const MAX_BYTES: usize = 64;
 
-/// Creates a checkpoint of `db`, whose data is that of `time_ms`. Blocks.
+/// Creates a checkpoint of `db`, whose data is that of `time_ms`. If the store has a `lead`, the checkpoint gets it too,
+/// or its keys would live that much longer. Blocks.
 ///
 /// # Errors
 /// `dir` exists; I/O.
-pub fn checkpoint(fs: &dyn Fs, db: &Db, dir: &Path, time_ms: u64) -> firn_engine::Result<()> {
+pub fn checkpoint(
+    fs: &dyn Fs,
+    db: &Db,
+    dir: &Path,
+    time_ms: u64,
+    lead: Lead,
+) -> firn_engine::Result<()> {
     let version = db.checkpoint_version(dir)?.0;
+    if lead.ms() > 0 {
+        stable_clock::save(fs, dir, db.clock().unix_ms(), lead.ms())?;
+    }
     Ok(fs.write_whole(&dir.join(FILE), format!("{version} {time_ms}\n").as_bytes())?)
 }
 

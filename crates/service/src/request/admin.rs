@@ -150,6 +150,7 @@ impl Service {
                         &service.store().engine(),
                         &path,
                         time_ms,
+                        service.store().lead(),
                     )?;
                     Ok(path.display().to_string())
                 })

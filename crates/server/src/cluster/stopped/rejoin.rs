@@ -18,6 +18,7 @@ use firn_cluster::{Identity, Reason, identity};
 use firn_engine::directory::has_own_magic;
 use firn_engine::{Options, filenames};
 use firn_io::Env;
+use firn_io::lead::Lead;
 use firn_replica::data_dir::DataDir;
 use firn_replica::{Error, LAG_FILE, Result};
 use firn_service::data_time;
@@ -120,7 +121,7 @@ fn keep_data(
             .map_err(failed)?;
     }
     let kept = dir.join(format!("kept-{}-{}", identity.node, env.clock.unix_ms()));
-    data_time::checkpoint(&*env.fs, &db, &kept, copy.time_ms)?;
+    data_time::checkpoint(&*env.fs, &db, &kept, copy.time_ms, Lead::of(db.clock()))?;
     db.close()?;
     Ok(Some(kept))
 }

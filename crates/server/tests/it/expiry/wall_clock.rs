@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use firn_io::Env;
 use firn_io::clock::ManualClock;
+use firn_service::access::Caller;
 use firn_testkit::checks::absolute_times;
 use firn_testkit::checks::protocols::Protocols;
 use firn_testkit::resp::{Reply, Resp, bulk, ok};
@@ -77,6 +78,34 @@ async fn a_clock_that_is_set_back_while_the_server_is_stopped_revives_no_key() {
     let mut client = Resp::connect(server.resp.unwrap()).await;
     assert_eq!(client.line("GET lock").await, Reply::Null);
     assert_eq!(client.line("TTL session").await, Reply::Int(296));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_checkpoint_keeps_the_time_of_a_store_that_is_ahead() {
+    let (server, clock) = Running::with_manual_clock().await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    assert_eq!(client.line("SET lock me EX 2").await, ok());
+    clock.advance(Duration::from_secs(4));
+    assert_eq!(client.line("SET session me EX 300").await, ok());
+    clock.set_unix_ms(BEGIN_MS - 2 * HOUR_MS);
+    let service = server.service.serve(Caller::UNRESTRICTED);
+    let checkpoint = service.checkpoint(None).await.unwrap();
+    drop(service);
+    let _dir = server.stop().await;
+
+    let env = Env {
+        clock,
+        ..Env::os(2)
+    };
+    let unused_dir = tempfile::tempdir().unwrap();
+    let server = Running::start_with_env(env, unused_dir, |config| {
+        config.data_dir = checkpoint.into()
+    })
+    .await;
+    let mut client = Resp::connect(server.resp.unwrap()).await;
+    assert_eq!(client.line("GET lock").await, Reply::Null);
+    assert_eq!(client.line("TTL session").await, Reply::Int(300));
     server.stop().await;
 }
 
