@@ -7,7 +7,7 @@ use firn_api::compactions::CompactionsReply;
 use firn_api::history::SlowRequestBody;
 use firn_api::http::{CheckpointBody, CheckpointReply, NamespacesReply, Object};
 use firn_api::status::StatusReply;
-use firn_service::access::Right;
+use firn_service::access::{Caller, Right};
 use firn_service::error::{Error, Result};
 use firn_service::traffic::slow_log::SlowEntry;
 use firn_service::{Core, DEFAULT_NAMESPACE};
@@ -186,7 +186,7 @@ pub(crate) async fn history(frontend: &RequestHandler, query: Option<&str>) -> R
     Params::parse(query, &[])?;
     let backups = frontend.metrics.backups.as_ref();
     let mut history = frontend.metrics.history.read();
-    history.base.slow = slow_requests(&frontend.core);
+    history.base.slow = slow_requests(&frontend.core, frontend.service.caller());
     history.base.trees = frontend.service.trees().await?;
     history.base.backup = backups.map(|backups| backups.status().body());
     history.restore_point = backups.and_then(|backups| backups.restore_point());
@@ -194,9 +194,10 @@ pub(crate) async fn history(frontend: &RequestHandler, query: Option<&str>) -> R
     Ok(json(StatusCode::OK, &history))
 }
 
-/// The newest entries of the slow log.
-fn slow_requests(core: &Core) -> Vec<SlowRequestBody> {
+/// The newest entries of the slow log. Only a caller that may read everything sees the keys of other users' requests.
+fn slow_requests(core: &Core, caller: &Caller) -> Vec<SlowRequestBody> {
     const MAX_ENTRIES: usize = 200;
+    let sees_all = caller.require_global(Right::Read).is_ok();
     let body_of = |entry: &SlowEntry| SlowRequestBody {
         at_ms: entry.at_ms,
         proto: entry.request.proto.into(),
@@ -206,7 +207,11 @@ fn slow_requests(core: &Core) -> Vec<SlowRequestBody> {
         took_ms: u64::try_from(entry.request.took.as_millis()).unwrap_or(u64::MAX),
         user: entry.request.user.clone(),
         address: entry.request.address.clone(),
-        request: entry.request.text(),
+        request: if sees_all || entry.request.user == caller.name() {
+            entry.request.text()
+        } else {
+            entry.request.op.into()
+        },
     };
     let slow_log = &core.store().traffic.slow_log;
     slow_log.with(|entries| entries.iter().take(MAX_ENTRIES).map(body_of).collect())

@@ -107,6 +107,14 @@ async fn one_slow_log_has_all_protocols_with_their_users_and_keys() {
             .all(|line| rows.iter().any(|row| row == line))
     };
     eventually("the slow log has the three requests", has_all).await;
+    store.create_user("operator", &["admin"]).await;
+    let login = basic("operator");
+    let operator = [("authorization", login.as_str())];
+    let history = node.send("GET", "/v1/admin/history", &operator, "").await;
+    let rows = columns(&history.json()["slow"], &["user", "request"]);
+    assert!(rows.contains(&"ada range".to_owned()), "{rows:?}");
+    assert!(!rows.concat().contains("invoices"), "{rows:?}");
+
     let shown = admin.line("SLOWLOG GET -1").await;
     let is_range =
         |entry: &&firn_testkit::resp::Reply| entry.items()[3].items()[0].text() == "range";
