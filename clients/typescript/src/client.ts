@@ -140,9 +140,9 @@ export class Client {
     return traced(this.operation('read_range'), () => readRange(this.transport, this.path, options));
   }
 
-  /** Reads one page with one request, for example for a web API. `limit` is 1,000 by default. */
-  page(options: PageOptions = {}): Promise<Page> {
-    return traced(this.operation('page'), () => readPage(this.transport, this.path, options));
+  /** Reads the page at a cursor, or else the first, with one request. `limit` is 1,000 by default. */
+  page(cursor?: string | null, options: PageOptions = {}): Promise<Page> {
+    return traced(this.operation('page'), () => readPage(this.transport, this.path, cursor ?? '', options));
   }
 
   async count(options: Bounds & ReadOptions = {}): Promise<number> {

@@ -32,10 +32,7 @@ export interface IterationOptions extends RangeOptions, ReadOptions {
   onWatchToken?: (token: string) => unknown;
 }
 
-export interface PageOptions extends Omit<RangeOptions, 'page'>, ReadOptions {
-  /** That of an earlier page with the same bounds and direction. Without it, the page is the first. */
-  cursor?: string | null;
-}
+export type PageOptions = Omit<RangeOptions, 'page'> & ReadOptions;
 
 /** A cursor is missing at that end of the range. It holds no state in the server, and never expires. */
 export interface Page {
@@ -177,12 +174,13 @@ export function freeSnapshot(transport: Transport, snapshot: string): Promise<vo
   return transport.hint({ method: 'DELETE', target: `/v1/snapshots/${encodeURIComponent(snapshot)}`, isUrgent: true });
 }
 
-export async function readPage(transport: Transport, path: string, { cursor, ...options }: PageOptions): Promise<Page> {
+export async function readPage(transport: Transport, path: string, cursor: string, options: PageOptions) {
+  if (typeof cursor !== 'string') throw new TypeError('page takes a cursor or undefined, and then its options');
   const consistency = consistencyOf(options, [...BOUNDS, 'reverse', 'keysOnly', 'limit']);
   const reading = { snapshot: false, bothWays: true, consistency };
   const pages = new Pages(transport, path, { ...options, page: options.limit }, reading);
   // It may come from a stranger. Escaping changes no real cursor, and lets the server refuse any other text.
-  pages.cursor = encodeURIComponent(cursor?.toWellFormed() ?? '');
+  pages.cursor = encodeURIComponent(cursor.toWellFormed());
   const { entries, next_cursor: next, previous_cursor: previousCursor } = await pages.next();
   return { entries: entries.map((body) => new Entry(body)), nextCursor: next ?? undefined, previousCursor };
 }

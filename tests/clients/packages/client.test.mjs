@@ -284,15 +284,16 @@ for (const [name, read] of Object.entries({ key: (tx) => tx.get('b'), range: (tx
 test('pages lead forwards and backwards, in any client', async () => {
   await fill('abcde');
   for (const [reverse, expected] of [[false, 'ab cd e cd ab'], [true, 'ed cb a cb ed']]) {
-    const read = (cursor) => new Client(SERVER).page({ cursor, limit: 2, reverse });
+    const read = (cursor) => new Client(SERVER).page(cursor, { limit: 2, reverse });
     const pages = [await read(null)];
     while (pages.at(-1).nextCursor) pages.push(await read(pages.at(-1).nextCursor));
     while (pages.at(-1).previousCursor) pages.push(await read(pages.at(-1).previousCursor));
     assert.equal((await Promise.all(pages.map(({ entries }) => keys(entries)))).join(' '), expected);
   }
-  const { nextCursor } = await db.page({ limit: 1 });
+  const { nextCursor } = await db.page(undefined, { limit: 1 });
+  await assert.rejects(db.page({ limit: 1 }), TypeError);
   for (const cursor of [nextCursor, 'two\nlines \u{1f600}']) {
-    await assert.rejects(db.page({ cursor, start: 'c' }), { code: 'invalid_cursor' });
+    await assert.rejects(db.page(cursor, { start: 'c' }), { code: 'invalid_cursor' });
   }
 });
 

@@ -73,7 +73,7 @@ test('each call has one span, without its key or its value', async () => {
   (await db.watch(bounds)).close();
   (await db.mirror(bounds)).close();
   await db.count(bounds);
-  await db.page(bounds);
+  await db.page(undefined, bounds);
   await db.delete(SECRET);
   const lock = await db.lock(SECRET, { ttlMs, waitMs: ttlMs });
   await lock.extend(ttlMs);
