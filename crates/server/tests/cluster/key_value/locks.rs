@@ -180,6 +180,12 @@ async fn waits_are_limited_and_end_with_the_server() {
     server.put("/v1/keys/k", b"first").await;
     let address = server.address;
     let wait = move |target: &'static str| request(address, "PUT", target, &[ABSENT], b"next");
+    let long_key = format!("/v1/keys/{}", "k".repeat(4_096));
+    server.put(&long_key, b"first").await;
+    let target = format!("{long_key}?wait=10m");
+    let refusal = server.send("PUT", &target, &[ABSENT], b"next").await;
+    refusal.problem(409, "lock_busy");
+
     let waiter = tokio::spawn(wait("/v1/keys/k?wait=10m"));
     eventually("one waits", async || {
         server.metric("firn_waiting_puts").await == 1

@@ -44,6 +44,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// The largest value of a put that waits. Larger ones would keep the memory of requests from other clients.
 const MAX_VALUE_BYTES: u64 = 4 << 10;
+/// A waiter holds several copies of its key. So it counts once more towards `limits.waiters` for each such part of it.
+const KEY_BYTES_PER_PLACE: usize = 4 << 10;
 
 /// How long a put waits for its key to be free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,7 +129,9 @@ impl Service {
             if wait.limit.is_zero() {
                 return self.run_rounds(&batch, durability, key, wait).await;
             }
-            if let Ok(_permit) = self.inner.waiting_puts.try_acquire() {
+            let key_bytes = batch.awaited_key().map_or(0, |(_, key)| key.len());
+            let places = 1 + key_bytes / KEY_BYTES_PER_PLACE;
+            if let Ok(_permit) = self.inner.waiting_puts.try_acquire_many(places as u32) {
                 return self.run_rounds(&batch, durability, key, wait).await;
             }
             let limit = Duration::ZERO;

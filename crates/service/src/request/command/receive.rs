@@ -35,7 +35,7 @@ use crate::watched::WatchedCall;
 /// blocked commands can still pop elements that their clients never receive. This limits how long that can happen.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
-/// A forwarded request that may wait for data. It is dropped when it has its answer, or its connection has closed.
+/// A forwarded request that may wait for data. It is dropped when it has its answer, or the node closes.
 struct RemoteWait {
     core: Core,
     id: RequestId,
