@@ -15,7 +15,9 @@ import { Backoff, Notifier, sleep, Stopwatch } from './time.js';
 import { post, type Transport } from './transport.js';
 import { type Key, toBinary } from './values.js';
 
-const LONGEST_REQUEST_MS = 1000;
+export const LONGEST_REQUEST_MS = 1000;
+/** Each waiting request has a connection. Further callers poll, so that the process keeps some file descriptors. */
+const MOST_WAITING_REQUESTS = 256;
 
 /** One caller's claim to a lock. */
 export interface Claim {
@@ -43,15 +45,16 @@ export async function acquire(transport: Transport, claim: Claim, ttlMs: number,
   try {
     while (first() !== turn && time.timeLeftMs() > 0 && !signal?.aborted) await turn.wait(time.timeLeftMs(), signal);
     for (;;) {
+      const hasRoom = session.lockWaits < MOST_WAITING_REQUESTS;
       try {
-        return await putWhenFree(transport, claim, ttlMs, isContended ? time : undefined);
+        return await putWhenFree(transport, claim, ttlMs, isContended && hasRoom ? time : undefined);
       } catch (error) {
         if (!(error instanceof FirnError && error.code === 'lock_busy')) throw error;
         if (time.timeLeftMs() === 0) return undefined;
         isContended = true;
         session.busyLock = name;
-        // The server has no room for another waiter.
-        const pauseMs = error.problem?.retry_after_ms;
+        // The server or this client may have no room for another waiter.
+        const pauseMs = hasRoom ? error.problem?.retry_after_ms : LONGEST_REQUEST_MS;
         if (pauseMs) await sleep(Math.min(pauseMs, time.timeLeftMs()), signal);
       }
     }
@@ -70,7 +73,10 @@ async function putWhenFree(transport: Transport, claim: Claim, ttlMs: number, ti
   const query = () => `wait=${duration(waitMs)}&waited=${duration(time?.elapsedMs() ?? 0)}`;
   const request = () => post(`${path}/batch?${query()}`, { ops });
   const sent = new Stopwatch();
-  const reply = await transport.call<BatchReply>({ request, isWrite: true, isUrgent: true, ownKey: holder, waitMs });
+  const work = { request, isWrite: true, isUrgent: true, ownKey: holder, waitMs };
+  const count = waitMs > 0 ? 1 : 0;
+  transport.session.lockWaits += count;
+  const reply = await transport.call<BatchReply>(work).finally(() => (transport.session.lockWaits -= count));
   const start = reply.waited_ms === undefined ? undefined : sent.delayedBy(reply.waited_ms);
   return { token: reply.versions[0] ?? 0, start };
 }

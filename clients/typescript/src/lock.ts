@@ -5,14 +5,14 @@
  */
 
 import { Batch } from './batch.js';
-import { ConditionFailed, FirnError, OutcomeUnknown } from './errors.js';
+import { ConditionFailed, FirnError, hasCode, OutcomeUnknown } from './errors.js';
 import { showKey } from './key-text.js';
 import { get, sendOp } from './keys.js';
-import { acquire, type Claim } from './lock-wait.js';
+import { acquire, type Claim, LONGEST_REQUEST_MS } from './lock-wait.js';
 import { nameOf } from './namespace.js';
 import { keyOp, type Op, putOp } from './op.js';
 import { uniqueId } from './random.js';
-import { Notifier, pauseAfter, Stopwatch } from './time.js';
+import { Backoff, Notifier, pauseAfter, sleepInBackground, Stopwatch } from './time.js';
 import { traced } from './tracing.js';
 import type { Transaction } from './transaction.js';
 import { post, Transport } from './transport.js';
@@ -92,10 +92,9 @@ export class Lock {
     // The caller may reuse its buffer or its array.
     const ownKey = typeof key === 'string' ? key : new Uint8Array(keyBytes(key));
     const claim = { path, key: ownKey, holder: uniqueId() };
+    const time = new Backoff(waitMs);
     const grant = await acquire(transport, claim, ttlMs, waitMs).catch((error) => {
-      // The server may have granted the lock just as the connection was closed.
-      const ops = [holderCheck(claim), keyOp('delete', ownKey, {})];
-      if (error instanceof OutcomeUnknown) void transport.hint(post(`${path}/batch`, { ops }, true));
+      if (error instanceof OutcomeUnknown) void giveBack(transport, claim);
       transport.signal?.throwIfAborted();
       throw error;
     });
@@ -103,7 +102,13 @@ export class Lock {
     const lease = new Lease(ttlMs, grant.start);
     const isFresh = grant.start !== undefined && lease.msUntil(renew ? RENEWAL_SHARE : HELD_SHARE) > 0;
     const lock = new Lock(transport.withSignal(undefined), claim, isFresh ? lease : new Lease(ttlMs), grant.token);
-    if (!isFresh) await lock.rewrite(lock.transport);
+    try {
+      if (!isFresh) await lock.rewrite(lock.transport);
+    } catch (error) {
+      // If a failover has outlasted the new lock, the wait goes on.
+      if (!hasCode(error, 'lock_lost') || grant.start || time.timeLeftMs() === 0) throw error;
+      return Lock.take(transport, path, ownKey, { ...options, waitMs: time.timeLeftMs() });
+    }
     if (renew) void lock.renew();
     return lock;
   }
@@ -219,6 +224,15 @@ export class Lock {
     this.lease.end();
     return new FirnError('lock_lost', `the lock ${show(this.claim.key)} is no longer held`);
   }
+}
+
+/** An abandoned request may have taken the lock. If a proxy hides its end, it can do so until its wait ends. */
+async function giveBack(transport: Transport, claim: Claim): Promise<void> {
+  const ops = [holderCheck(claim), keyOp('delete', claim.key, {})];
+  const request = post(`${claim.path}/batch`, { ops }, true);
+  await transport.hint(request);
+  await sleepInBackground(LONGEST_REQUEST_MS);
+  await transport.hint(request);
 }
 
 function holderCheck({ key, holder }: Claim): Op {

@@ -49,6 +49,8 @@ export class Session {
   readonly turns = new Turns();
   /** For each lock, the callers that are taking it, in the order of their arrival. */
   readonly lockLines = new Map<string, Set<Notifier>>();
+  /** The number of requests that wait for a lock in the server. */
+  lockWaits = 0;
   /** The last lock for which a caller had to wait. */
   busyLock: string | undefined;
   lastAttempt = 0;

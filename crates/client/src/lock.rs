@@ -116,21 +116,28 @@ impl Client {
 
     async fn take_lock(&self, key: Vec<u8>, ttl: Duration, wait: Duration) -> Result<Lock> {
         self.refuse_own_key()?;
-        let holder = Holder::new(self, key);
-        let taken = holder.take(ttl, wait).await?;
-        let lease = match taken.lease {
-            Some(lease) if !lease.time_left().is_zero() => lease,
-            // The lock may have expired since it was taken, so check that it is still held, and extend it.
-            _ => {
-                let lease = Lease::starting_now(ttl);
-                holder.rewrite(&holder.client.untraced(), ttl).await?;
-                lease
+        let since = Instant::now();
+        let time_left = || wait.saturating_sub(since.elapsed());
+        let (holder, token, lease) = loop {
+            let holder = Holder::new(self, key.clone());
+            let taken = holder.take(ttl, time_left()).await?;
+            if let Some(lease) = taken.lease.filter(|lease| !lease.time_left().is_zero()) {
+                break (holder, taken.token, lease);
+            }
+            // The lock may have expired since it was taken, so check that it is still held, and extend it. If a
+            // failover has outlasted it, the wait goes on.
+            let lease = Lease::starting_now(ttl);
+            let goes_on = taken.lease.is_none() && !time_left().is_zero();
+            match holder.rewrite(&holder.client.untraced(), ttl).await {
+                Ok(()) => break (holder, taken.token, lease),
+                Err(error) if goes_on && matches!(error.kind, ErrorKind::LockLost) => {}
+                Err(error) => return Err(error),
             }
         };
         holder.lease.send_replace(lease);
         Ok(Lock {
             holder: Arc::new(holder),
-            token: taken.token,
+            token,
             runtime: Handle::current(),
             _renewer: None,
         })
@@ -212,10 +219,9 @@ impl Lock {
     pub async fn release(&self) -> Result<()> {
         let holder = &self.holder;
         holder.end_lease();
-        let check = Batch::new().check_value(&holder.key, &holder.id);
         let client = holder.client.untraced();
         let release = || async {
-            match client.batch(check.delete(&holder.key)).await {
+            match client.batch(holder.release_batch()).await {
                 Err(error) if error.code() == Some(Code::ConditionFailed) => Err(holder.lose()),
                 outcome => outcome.map(drop),
             }
@@ -237,6 +243,11 @@ impl Holder {
             lease: watch::Sender::new(Lease::starting_now(Duration::ZERO)),
             extending: Mutex::default(),
         }
+    }
+
+    fn release_batch(&self) -> Batch {
+        let check = Batch::new().check_value(&self.key, &self.id);
+        check.delete(&self.key)
     }
 
     fn end_lease(&self) {

@@ -224,12 +224,24 @@ test('a lock of unknown age is checked before it is returned', async (context) =
   assert.equal(call.error.code, 'lock_lost');
 });
 
+test('the wait goes on if a failover outlasts the lock', async (context) => {
+  const store = new ScriptedStore(context);
+  const call = store.db.lock('lock', PATIENTLY);
+  (await store.takeOne()).reply({ versions: [7] });
+  (await store.takeOne()).refuse('not_found');
+  (await store.takeOne()).reply({ versions: [9], waited_ms: 0 });
+  assert.equal((await call).token, 9);
+});
+
 test('a cancelled waiter closes its connection, and frees a lock that it may have got', async (context) => {
   const store = new ScriptedStore(context);
   const controller = new AbortController();
   const call = track(store.db.withSignal(controller.signal).lock('lock', PATIENTLY));
   const waiting = await refuseFirst(store);
   controller.abort();
+  (await store.takeOne()).refuse('condition_failed');
+  await store.take();
+  await store.pass(1000);
   const release = await store.takeOne();
   assert.deepEqual([waiting.signal.aborted, call.error.name], [true, 'AbortError']);
   assert.deepEqual([kindsOf(release), release.ops[0].if_value], [['check', 'delete'], waiting.ops[0].value]);

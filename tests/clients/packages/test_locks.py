@@ -1,6 +1,7 @@
 """Tests of the wait for a lock. The setup is that of test_client.py."""
 
 import asyncio
+import base64
 import collections
 import json
 import math
@@ -287,6 +288,35 @@ class Requests(Case):
         self.db.lock("lock", ttl=LONG)
         script("lose")
         self.assertRaisesRegex(FirnError, "lock_busy", self.connect(PROXY).lock, "lock", ttl=LONG)
+
+    def test_a_cancelled_waiter_frees_a_lock_that_it_may_have_got(self):
+        async def run():
+            async with AsyncClient(self.store.address) as db:
+                waiter = asyncio.create_task(db.lock("lock", ttl=LONG, wait=LONG))
+                put = await asyncio.to_thread(self.store.next_blocking)
+                waiter.cancel()
+                return put, await asyncio.to_thread(self.store.next_blocking)
+
+        put, release = asyncio.run(run())
+        self.assertEqual([op["op"] for op in release.ops], ["check", "delete"])
+        self.assertEqual(base64.b64decode(release.ops[0]["if_value_b64"]).decode(), put.ops[0]["value"])
+
+    def test_a_waiter_polls_if_its_client_has_no_room(self):
+        with patch("firn_client._lock_wait._MOST_WAITING_REQUESTS", 0):
+            waiter = self.start_waiter(self.connect(self.store.address))
+            first = self.store.next_blocking()
+            first.refuse("lock_busy")
+            second = self.store.next_blocking()
+            second.reply({"versions": [7], "waited_ms": 0})
+            self.assertEqual(waiter.result().token, 7)
+        self.assertEqual(second.path, first.path)
+
+    def test_the_wait_goes_on_if_a_failover_outlasts_the_lock(self):
+        waiter = self.start_waiter(self.connect(self.store.address))
+        self.store.next_blocking().reply({"versions": [7]})
+        self.store.next_blocking().refuse("not_found")
+        self.store.next_blocking().reply({"versions": [9], "waited_ms": 0})
+        self.assertEqual(waiter.result().token, 9)
 
     def test_a_wait_may_be_longer_than_the_timeout(self):
         waiter = self.start_waiter(self.connect(self.store.address, timeout=LONG))

@@ -201,8 +201,16 @@ class AsyncLock:
 
 
 async def take_lock(transport: Transport, path: str, key: bytes, ttl: float, wait: float, renew: bool) -> AsyncLock:
-    holder = uuid.uuid4().hex
-    taken = await Contender(transport, path, key, holder, ttl).take(wait)
-    lease = _Lease(transport.io, taken.age or Stopwatch(), ttl)
-    lock = AsyncLock(transport, path, key, holder.encode(), taken.token, lease)
-    return await lock._begin(renew, has_known_age=taken.age is not None)
+    deadline = time.monotonic() + wait
+    while True:
+        holder = uuid.uuid4().hex
+        taken = await Contender(transport, path, key, holder, ttl).take(wait)
+        lease = _Lease(transport.io, taken.age or Stopwatch(), ttl)
+        lock = AsyncLock(transport, path, key, holder.encode(), taken.token, lease)
+        try:
+            return await lock._begin(renew, has_known_age=taken.age is not None)
+        except FirnError as error:
+            # If a failover has outlasted the new lock, the wait goes on.
+            wait = deadline - time.monotonic()
+            if error.code != "lock_lost" or taken.age or wait <= 0:
+                raise

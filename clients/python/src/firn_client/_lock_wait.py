@@ -6,16 +6,19 @@ waited, which keeps its place, also through a failover. All have one idempotency
 A client's callers that wait for the same key take turns, so that a thousand of them need one connection.
 """
 
+import asyncio
 import time
 from typing import Any, NamedTuple
 
-from ._batch import duration, put_op
+from ._batch import Batch, duration, put_op
 from ._errors import FirnError, OutcomeUnknown, shown
 from ._http import post
 from ._time import Stopwatch
 from ._transport import Transport
 
 _LONGEST_REQUEST = 1.0
+# Each waiting request has a connection. Further callers poll, so that the process keeps some file descriptors.
+_MOST_WAITING_REQUESTS = 256
 
 
 class Taken(NamedTuple):
@@ -50,8 +53,9 @@ class Contender:
         time_left = deadline - time.monotonic() if is_contended else 0.0
         while True:
             age = Stopwatch()
+            has_room = len(self._session.lock_waits) < _MOST_WAITING_REQUESTS
             try:
-                reply = await self._request(max(0.0, min(time_left, _LONGEST_REQUEST)))
+                reply = await self._request(max(0.0, min(time_left, _LONGEST_REQUEST)) if has_room else 0.0)
                 break
             except FirnError as error:
                 if error.code != "lock_busy":
@@ -60,8 +64,9 @@ class Contender:
                 time_left = deadline - time.monotonic()
                 if time_left <= 0:
                     raise FirnError("lock_busy", f"another holder has the lock {shown(self._key)}") from None
-                # The server has no room for another waiter.
-                if pause := min(error.problem.get("retry_after_ms", 0) / 1000, time_left):
+                # The server or this client may have no room for another waiter.
+                pause = error.problem.get("retry_after_ms", 0) / 1000 if has_room else _LONGEST_REQUEST
+                if pause := min(pause, time_left):
                     await self._transport.io.sleep(pause)
                     time_left -= pause
         if "waited_ms" not in reply:
@@ -75,8 +80,23 @@ class Contender:
         request = post(f"{self._path}/batch?wait={duration(wait)}", {"ops": [self._put]})
         transport = self._transport.for_wait(wait, self._began_at) if wait else self._transport
         try:
+            if wait:
+                self._session.lock_waits.add(self)
             return await transport.write(request, own_key=self._holder)
         except OutcomeUnknown:
             # Closing the client cancels a wait, and is reported as that.
             self._session.wire.require_usable()
+            self._give_back()
             raise
+        except (asyncio.CancelledError, KeyboardInterrupt):
+            self._give_back()
+            raise
+        finally:
+            self._session.lock_waits.discard(self)
+
+    def _give_back(self) -> None:
+        """An abandoned request may have taken the lock. If a proxy hides its end, it can do so until its wait ends."""
+        release = Batch()._check_value(self._key, self._holder.encode()).delete(self._key)
+        request = post(f"{self._path}/batch", {"ops": release._ops}, is_follow_up=True)
+        for delay in (0.0, _LONGEST_REQUEST):
+            self._transport.io.spawn_later(delay, lambda: self._transport.hint(request))

@@ -28,6 +28,8 @@ class Session:
         self.has_groups = not (isinstance(io, BlockingIo) and has_hub_per_thread())
         self.turns = Turns()
         self.lock_turns = Turns()
+        # The callers of `lock` whose requests wait in the server.
+        self.lock_waits: set[object] = set()
         # The path and the key of the last lock that was found taken.
         self.busy_lock: tuple[str, bytes] | None = None
         self._guards = [io.at_loop_end(pool.close_all) for pool in wire.pools]

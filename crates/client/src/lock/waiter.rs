@@ -10,7 +10,7 @@
 //!    next one learns that.
 //! 2. A request that waits does not count against `connections`, or waiters could keep the holder from releasing.
 //! 3. If the caller's time ends during a request, it still awaits the result. Only cancelling the call abandons the
-//!    request, and closes its connection. If it had taken the lock, the lock then stays until its TTL ends.
+//!    request, and closes its connection. A lock that it may have taken is then given back.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -19,6 +19,7 @@ use std::time::Duration;
 use firn_api::code::Code;
 use firn_api::duration;
 use serde::Deserialize;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::{random_fraction, with_jitter};
@@ -31,6 +32,8 @@ use crate::transport::Purpose;
 
 /// The longest wait of one request.
 const ROUND: Duration = Duration::from_secs(1);
+/// Each waiting request has a connection. Further callers poll, so that the process keeps some file descriptors.
+const MAX_WAITING_REQUESTS: usize = 256;
 
 /// A namespace and a key.
 type LockName = (String, Vec<u8>);
@@ -43,6 +46,8 @@ pub(crate) struct Lines {
     by_name: Mutex<BTreeMap<LockName, Line>>,
     /// The last lock for which a caller had to wait.
     last_busy: Mutex<LockName>,
+    /// Each request that waits in the server has a clone of this.
+    waiting: Arc<()>,
 }
 
 /// A caller's share of a line. Dropping the last one removes the line.
@@ -74,6 +79,27 @@ impl Drop for Place<'_> {
     }
 }
 
+/// Releases the lock in the background if it is dropped while it has a holder. That is repeated after a round, because
+/// a proxy may hide that the request was closed, so that it can still take the lock.
+struct GiveBack<'a>(Option<&'a Holder>);
+
+impl Drop for GiveBack<'_> {
+    fn drop(&mut self) {
+        if let Some(holder) = self.0
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let client = holder.client.untraced();
+            let release = holder.release_batch();
+            runtime.spawn(async move {
+                if client.batch(release.clone()).await.is_err() {
+                    sleep(ROUND).await;
+                    let _ = client.batch(release).await;
+                }
+            });
+        }
+    }
+}
+
 /// A lock whose key has been created.
 pub(super) struct Taken {
     pub(super) token: u64,
@@ -98,7 +124,11 @@ impl Holder {
             }
         };
         loop {
-            let limit = time_left().min(if is_contended { ROUND } else { Duration::ZERO });
+            let has_room = Arc::strong_count(&place.lines.waiting) <= MAX_WAITING_REQUESTS;
+            let waiting = (is_contended && has_room).then(|| Arc::clone(&place.lines.waiting));
+            let limit = waiting
+                .as_ref()
+                .map_or(Duration::ZERO, |_| time_left().min(ROUND));
             let busy = match self.put_when_free(ttl, since, limit).await {
                 Err(error) if error.code() == Some(Code::LockBusy) => error,
                 outcome => return outcome,
@@ -107,10 +137,14 @@ impl Holder {
                 let detail = format!("another holder has the lock {}", self.key.escape_ascii());
                 return Err(Error::new(ErrorKind::LockBusy, detail));
             }
-            // The server has no room for another waiter.
-            if let Some(ms) = busy.problem().and_then(|problem| problem.retry_after_ms) {
-                let pause = with_jitter(Duration::from_millis(ms), random_fraction());
-                sleep(pause.min(time_left())).await;
+            drop(waiting);
+            // The server or this client may have no room for another waiter.
+            let retry_after_ms = busy.problem().and_then(|problem| problem.retry_after_ms);
+            if let Some(pause) = retry_after_ms
+                .map(Duration::from_millis)
+                .or((!has_room).then_some(ROUND))
+            {
+                sleep(with_jitter(pause, random_fraction()).min(time_left())).await;
             }
             is_contended = true;
             locked(&place.lines.last_busy).clone_from(&place.name);
@@ -137,7 +171,12 @@ impl Holder {
         let mut call = client.request_of(put, None)?;
         call.add_parameter("wait", &duration::print(limit));
         let sent = Lease::starting_now(ttl);
-        let reply: Reply = client.json(client.span("lock"), call).await?;
+        let mut give_back = GiveBack(Some(self));
+        let outcome: Result<Reply> = client.json(client.span("lock"), call).await;
+        if !outcome.as_ref().is_err_and(Error::is_outcome_unknown) {
+            give_back.0 = None;
+        }
+        let reply = outcome?;
         let waited = reply.waited_ms.map(Duration::from_millis);
         Ok(Taken {
             token: reply.versions[0],
@@ -182,7 +221,10 @@ mod tests {
 
         first.abort();
         waiting.closed().await;
-        let waiting = mock.next().await;
+        let mut requests = [mock.next().await, mock.next().await];
+        requests.sort_by_key(|request| request.ops().len());
+        let [waiting, release] = requests;
+        assert_eq!(release.ops()[0]["if_value"], holder);
         assert!(waiting.line.contains("wait=1s") && !waiting.line.contains(&holder));
         let granted = r#"{"versions":[7],"waited_ms":0}"#;
         waiting.respond(200, "", granted).await;
@@ -191,13 +233,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lock_of_unknown_age_is_checked_before_it_is_returned() {
+    async fn the_wait_goes_on_if_a_lock_of_unknown_age_is_gone() {
         let mut mock = Mock::start().await;
         let waiter = spawn_waiter(&Client::connect(&mock.address).unwrap());
         let stored = r#"{"versions":[7]}"#;
         mock.next().await.respond(200, "", stored).await;
         mock.next().await.return_value("another holder").await;
-        let error = waiter.await.unwrap().unwrap_err();
-        assert!(matches!(error.kind, ErrorKind::LockLost));
+        let granted = r#"{"versions":[9],"waited_ms":0}"#;
+        mock.next().await.respond(200, "", granted).await;
+        assert_eq!(waiter.await.unwrap().unwrap().token(), 9);
     }
 }
