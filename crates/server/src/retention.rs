@@ -122,7 +122,12 @@ impl Retention {
                 .limit(is_watched, is_watched.then(disk).flatten()),
         );
 
-        let resumable = record.resumable(store.time_ms(), db.last_seqno(), db.oldest_resumable()?);
+        // A node that has just started does not know cluster time.
+        let resumable = record.resumable(
+            store.clock().unix_ms(),
+            db.last_seqno(),
+            db.oldest_resumable()?,
+        );
         let now = store.clock().monotonic();
         if let Some(watched_ms) = watched_ms.filter(|_| is_watched && now >= self.save_at) {
             self.save_at = now + REFRESH_INTERVAL;

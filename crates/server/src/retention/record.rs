@@ -22,7 +22,7 @@ const MAX_FILE_BYTES: usize = (1 + 2 * MAX_SAVED_SAMPLES) * number_file::BYTES;
 pub(super) struct Record {
     /// The numbers in the file.
     saved: Vec<u64>,
-    /// The store's time in Unix milliseconds, and its last version then. Oldest first.
+    /// A time in Unix milliseconds, and the store's last version then. Oldest first.
     samples: VecDeque<[u64; 2]>,
 }
 
