@@ -106,7 +106,7 @@ export class Lock {
       if (!isFresh) await lock.rewrite(lock.transport);
     } catch (error) {
       // If a failover has outlasted the new lock, the wait goes on.
-      if (!hasCode(error, 'lock_lost') || grant.start || time.timeLeftMs() === 0) throw error;
+      if (!hasCode(error, ['lock_lost']) || grant.start || time.timeLeftMs() === 0) throw error;
       return Lock.take(transport, path, ownKey, { ...options, waitMs: time.timeLeftMs() });
     }
     if (renew) void lock.renew();
