@@ -362,7 +362,8 @@ class Exclusion(Case):
         key = "k" * 65_535
         held = self.db.lock(key, ttl=LONG)
         waiter = self.start_waiter(key=key)
-        wait_for_waiters(1)
+        # Each 4 KiB of a key count as one more waiter.
+        wait_for_waiters(1 + len(key) // 4096)
         held.release()
         self.assertTrue(waiter.result(WAIT_SECONDS).is_held)
         self.assertRaisesRegex(FirnError, "key_too_large", self.db.lock, "k" * 70_000, ttl=LONG, wait=LONG)

@@ -39,9 +39,10 @@ async fn one_short_watch_reaches_all_nodes_of_all_shards_and_outlasts_a_restart(
 
     let metrics = store.send((1, 0), "GET", "/metrics", &[], b"").await;
     let mut lines = metrics.text().lines();
-    let seconds = lines.find_map(|line| line.strip_prefix("firn_watch_resumable_seconds "));
+    let line = lines.find(|line| line.starts_with("firn_watch_resumable_seconds"));
+    let (_, seconds) = line.unwrap().rsplit_once(' ').unwrap();
     // It must not count from 1970.
-    assert!(seconds.unwrap().parse::<u64>().unwrap() < 1_000_000_000);
+    assert!(seconds.parse::<u64>().unwrap() < 1_000_000_000);
 
     let file = store.config((0, 0)).data_dir.join(WATCHED_FILE);
     eventually("the time of the watch is saved", async || file.exists()).await;
