@@ -18,8 +18,8 @@ use firn_io::stable_clock;
 const FILE: &str = "DATA-TIME";
 const MAX_BYTES: usize = 64;
 
-/// Creates a checkpoint of `db`, whose data is that of `time_ms`. If the store has a `lead`, the checkpoint gets it too,
-/// or its keys would live that much longer. Blocks.
+/// Creates a checkpoint of `db`, whose data is that of `time_ms`. If the store has a `lead`, the checkpoint gets it
+/// too, or its keys would live that much longer. Blocks.
 ///
 /// # Errors
 /// `dir` exists; I/O.

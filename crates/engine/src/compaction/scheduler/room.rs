@@ -3,7 +3,7 @@
 //! | Space is | Compactions | Writers |
 //! |---|---|---|
 //! | ample | run as usual, in steps that fit | run freely |
-//! | tight | also collect almost any garbage that no checkpoint has | are slowed while jobs run, so that they rarely reach the limit |
+//! | tight | also collect almost any garbage that no checkpoint has | are slowed, so that they rarely reach the limit |
 //! | at the limit | the same; then the memtables are flushed, and the log is no longer kept for watches | wait |
 //! | full: at the limit, with nothing left to do | also follow every delete | puts are refused |
 //!
