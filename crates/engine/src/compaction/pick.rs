@@ -302,7 +302,7 @@ fn most_urgent<T, B>(picker: &Picker<'_, T, B>, victims: &Victims) -> Option<Pla
     if let Some(plan) = picker.plan_drop().or_else(|| picker.plan_damaged_l0()) {
         return Some(plan);
     }
-    let fit = |plan: Option<Plan<T>>| picker.fit(plan?);
+    let fit = |plan: Option<Plan<T>>| picker.fit(picker.spare_shared_files(plan?)?);
     let collection_above = |score: f64, reserved_level| {
         victims.score.filter(|&own| own > score)?;
         fit(picker.plan_collection(victims, reserved_level))
@@ -310,7 +310,9 @@ fn most_urgent<T, B>(picker: &Picker<'_, T, B>, victims: &Victims) -> Option<Pla
     let for_room = |reserved_level| {
         let is_tight = picker.options.room.is_tight;
         let collection = || collection_above(0.0, reserved_level).filter(|_| is_tight);
-        fit(picker.plan_room(reserved_level)).or_else(collection)
+        // This plan frees more than the shared files that it rewrites.
+        let plan = picker.plan_room(reserved_level);
+        plan.and_then(|plan| picker.fit(plan)).or_else(collection)
     };
     if picker.options.reclaim
         && let Some(plan) = for_room(None)

@@ -231,6 +231,8 @@ impl Ledger {
         let left_bytes = spare_bytes.saturating_sub(reserved_bytes);
         let room_bytes = (left_bytes / 2).max(step_bytes).min(left_bytes);
         let is_tight = writable_bytes < self.wanted_bytes.max(reserve_bytes / COPIES);
+        let limits_compactions = room_bytes < self.file_bytes;
+        let is_small_disk = last.file_bytes == last.max_file_bytes;
         Balance {
             writable_bytes,
             margin_bytes: last.file_bytes / SMALL_SHARE,
@@ -242,11 +244,12 @@ impl Ledger {
             },
             is_overdrawn: spare_bytes < self.needed_bytes(),
             awaits_lent_files: is_tight && last.lent_bytes > 0,
-            limits_compactions: room_bytes < self.file_bytes,
+            limits_compactions,
             room: Room {
                 bytes: room_bytes,
                 is_tight,
                 trusts_estimates: Some(last.free_bytes) > self.failed_with_bytes,
+                spares_shared_files: is_small_disk && limits_compactions,
             },
         }
     }
@@ -268,6 +271,8 @@ pub(crate) struct Account {
     measure_above_bytes: AtomicUsize,
     /// Whether the log is kept for watches. That ends as a last resort, until space is no longer tight.
     pub(crate) retains_log: AtomicBool,
+    /// Whether a checkpoint may have files of the store.
+    pub(crate) may_share_files: AtomicBool,
 }
 
 impl Default for Account {
@@ -291,6 +296,7 @@ impl Default for Account {
             is_tight: AtomicBool::new(false),
             measure_above_bytes: AtomicUsize::new(usize::MAX),
             retains_log: AtomicBool::new(true),
+            may_share_files: AtomicBool::new(true),
         }
     }
 }

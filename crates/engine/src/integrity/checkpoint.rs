@@ -73,6 +73,9 @@ fn create_checkpoint(
     });
     // Ignore errors: a leftover scratch directory is harmless, and the next checkpoint of this name removes it.
     let _ = scratch.remove();
+    for (_, _, levels) in &pinned.trees {
+        scheduler::room::mark_shared_files(core, levels);
+    }
     result.map(|()| pinned)
 }
 

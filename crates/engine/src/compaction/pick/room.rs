@@ -12,6 +12,9 @@
 //! files of 20 MiB. It is split into ten pieces. Each piece is then merged with one file, which writes under 22 MiB.
 //!
 //! These plans end, because each moves entries down or leaves files that overlap fewer files of the next level.
+//!
+//! A checkpoint keeps its files, so their rewrite frees nothing. On a small disk, files are small and L0 is soon due,
+//! and the first merges would fill that disk with a second copy of the data. There, new data stays above those files.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,6 +38,8 @@ pub struct Room {
     pub is_tight: bool,
     /// Whether the smallest plan may start even if it fits only by an estimate of the entries that it drops.
     pub trusts_estimates: bool,
+    /// Whether new data stays above the files that checkpoints have too.
+    pub spares_shared_files: bool,
 }
 
 impl Room {
@@ -43,6 +48,7 @@ impl Room {
         bytes: u64::MAX,
         is_tight: false,
         trusts_estimates: false,
+        spares_shared_files: false,
     };
 }
 
@@ -108,6 +114,37 @@ impl<T, B> Picker<'_, T, B> {
         } else {
             self.smaller_from_file(&plan, upper.first()?)
         }
+    }
+
+    /// `plan`, unless it rewrites files of its output level that must be spared. L0 then goes to the empty level above.
+    pub(super) fn spare_shared_files(&self, plan: Plan<T>) -> Option<Plan<T>> {
+        let is_spared = |(level, file): (usize, &Arc<LevelFile<T>>)| {
+            level == plan.output_level && file.is_shared.load(Ordering::Relaxed)
+        };
+        if !self.options.room.spares_shared_files
+            || plan.kind != PlanKind::Merge
+            || !plan.files_with_levels().any(is_spared)
+        {
+            return Some(plan);
+        }
+        if plan.level > 0 || plan.output_level == 0 {
+            return None;
+        }
+        if self.base == 1 {
+            // No level is empty, and L0 must not pile up.
+            return Some(plan);
+        }
+        let (_, upper) = plan.inputs.into_iter().next()?;
+        let may_move = upper.len() == 1;
+        Some(self.plan(
+            0,
+            self.base - 1,
+            upper,
+            Vec::new(),
+            plan.reason,
+            plan.score,
+            may_move,
+        ))
     }
 
     /// `upper` is ordered newest first, so each of its ends holds all older files that rule R3 requires.

@@ -124,21 +124,30 @@ pub(crate) fn review(core: &Arc<Core>) {
         core.removals.finish();
         balance = core.measure_space();
     }
-    if balance.room.is_tight {
-        for tree in core.trees.load().iter() {
+    let room = balance.room;
+    let may_share_files = &core.space.may_share_files;
+    let spares_files = room.spares_shared_files && may_share_files.swap(false, Ordering::Relaxed);
+    if !room.is_tight && !spares_files {
+        return;
+    }
+    for tree in core.trees.load().iter() {
+        if room.is_tight {
             survey::estimate_garbage(core, tree);
-            mark_shared_files(core, &tree.state().levels.clone());
-            core.overview.look_at(tree.id);
         }
+        mark_shared_files(core, &tree.state().levels.clone());
+        core.overview.look_at(tree.id);
     }
 }
 
 /// Finds the files that checkpoints have too. Blocks.
-fn mark_shared_files(core: &Core, levels: &Levels) {
+pub(crate) fn mark_shared_files(core: &Core, levels: &Levels) {
     let mark = |is_shared: &AtomicBool, path: PathBuf| {
         // A file that is missing has just been replaced.
         let has_links = core.env.fs.has_other_links(&path).unwrap_or(false);
         is_shared.store(has_links, Ordering::Relaxed);
+        if has_links {
+            core.space.may_share_files.store(true, Ordering::Relaxed);
+        }
     };
     for (_, table) in levels.all_files() {
         mark(&table.is_shared, sstable_path(&core.dir, table.meta.id));

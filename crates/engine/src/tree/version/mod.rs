@@ -340,7 +340,7 @@ pub struct LevelFile<T = ()> {
     pub(crate) skipped_expired: AtomicU64,
     /// Set once skipping the file's expired entries has cost scans as much as rewriting the file would.
     pub(crate) slows_scans: AtomicBool,
-    /// Whether a checkpoint has the file too, so that rewriting it frees nothing. Kept current while space is tight.
+    /// Whether a checkpoint has the file too, so that rewriting it frees nothing. Kept current while space is short.
     pub(crate) is_shared: AtomicBool,
     obsolete: AtomicBool,
     purger: Option<Purger>,

@@ -378,6 +378,50 @@ fn garbage_that_a_checkpoint_has_too_is_collected_only_after_it() {
     }
 }
 
+/// A store with scattered keys on two fifths of a small disk, and the number of its keys.
+fn scattered_store() -> (World, u64) {
+    let sizes = Sizes {
+        volume_bytes: 64 * MIB,
+        memory_bytes: 512 * MIB,
+        value_bytes: 3_000,
+        namespaces: 1,
+        live_percent: 70,
+    };
+    let mut world = World::new(sizes, Rng::new(1), Fixture::new(1));
+    let keys = sizes.live_keys();
+    world.must_put(&Vec::from_iter(0..keys));
+    world
+        .db
+        .compact_range(&world.namespaces[0], None, None)
+        .unwrap();
+    (world, keys)
+}
+
+#[test]
+fn a_checkpoint_takes_no_space_from_new_keys_on_a_small_disk() {
+    let keys_that_fit = |has_checkpoint: bool| {
+        let (mut world, old_keys) = scattered_store();
+        if has_checkpoint {
+            world.db.checkpoint_to("/checkpoint").unwrap();
+        }
+        let fits = |key: &u64| world.put(&[*key], false).is_ok();
+        (old_keys..).take_while(fits).count()
+    };
+    let alone = keys_that_fit(false);
+    let beside = keys_that_fit(true);
+    assert!(beside * 10 > alone * 9, "{beside} of {alone}");
+}
+
+#[test]
+fn overwrites_go_on_beside_a_checkpoint_on_a_small_disk() {
+    let (mut world, keys) = scattered_store();
+    world.db.checkpoint_to("/checkpoint").unwrap();
+    let half = Vec::from_iter(0..keys / 2);
+    for pass in 0..6 {
+        assert!(world.put(&half, false).is_ok(), "pass {pass}");
+    }
+}
+
 #[test]
 fn the_sizing_guide_has_the_formula_that_is_checked() {
     let guide = include_str!("../../../../../docs/guides/size.md");
