@@ -38,6 +38,7 @@ type Page = (Arc<PathBuf>, u64);
 struct State {
     cached: BTreeSet<Page>,
     requested: BTreeSet<Page>,
+    warm_extension: Option<&'static str>,
     refuses_nowait: bool,
     read_waits: u64,
     stopped: BTreeSet<DiskWait>,
@@ -91,6 +92,11 @@ impl SlowFs {
         let mut state = self.0.state.lock();
         state.cached.clear();
         state.requested.clear();
+    }
+
+    /// Keeps all files with this extension in the page cache, so that their reads never wait.
+    pub fn keep_warm(&self, extension: &'static str) {
+        self.0.state.lock().warm_extension = Some(extension);
     }
 
     /// Makes [`File::read_at_once`] always fail, as on a file system without `RWF_NOWAIT`.
@@ -222,6 +228,11 @@ impl SlowFile {
         let numbers = offset / PAGE_BYTES..offset.saturating_add(len).div_ceil(PAGE_BYTES);
         let pages = numbers.map(|number| (Arc::clone(name), number));
         let state = self.disk.state.lock();
+        if let Some(warm) = state.warm_extension
+            && name.extension().is_some_and(|own| own == warm)
+        {
+            return Vec::new();
+        }
         pages.filter(|page| !state.cached.contains(page)).collect()
     }
 }

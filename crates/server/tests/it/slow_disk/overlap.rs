@@ -28,6 +28,8 @@ fn names(each: impl Fn(String) -> String) -> Vec<String> {
 
 /// Writes strings, or the fields of `hash`, to new files.
 async fn load(slow: &SlowServer, client: &mut Resp, command: &[&str], value_bytes: usize) {
+    // A periodic task reads the start of the log, and its waits must not count.
+    slow.disk().keep_warm("wal");
     let value = noise(0, value_bytes);
     let keys: Vec<_> = (0..KEYS * STRIDE).map(|n| format!("k{n:04}")).collect();
     let mut words = command.to_vec();
