@@ -221,6 +221,9 @@ fn slow_requests(core: &Core, caller: &Caller) -> Vec<SlowRequestBody> {
 pub(crate) async fn top(frontend: &RequestHandler, query: Option<&str>) -> Result<Reply> {
     const DEFAULT_ROWS: u64 = 20;
     let limit = Params::parse(query, &["limit"])?.number("limit")?;
+    if limit == Some(0) {
+        return Err(Error::invalid("limit must be at least 1"));
+    }
     let limit = usize::try_from(limit.unwrap_or(DEFAULT_ROWS)).unwrap_or(usize::MAX);
     Ok(json(StatusCode::OK, &frontend.service.top(limit).await?))
 }

@@ -68,6 +68,10 @@ async fn top_adds_up_all_nodes_and_shows_a_user_only_its_part() {
         ["secret 3", "ada/k 1"]
     );
     assert_eq!(all["missing_nodes"], 0);
+    Node(&store, (0, 1))
+        .send("GET", "/v1/admin/top?limit=0", &[], "")
+        .await
+        .problem(400, "invalid_argument");
 }
 
 #[tokio::test(flavor = "multi_thread")]
