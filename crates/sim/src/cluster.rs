@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::clock::{SimClock, WallOffset};
 use crate::exec::{StoppedUntil, Workers};
 use crate::invariants::{InvariantChecker, NodeCell};
-use crate::net::{HEALTHY, Link, Net};
+use crate::net::{Link, Net};
 
 /// The data directory of a node on its disk.
 pub const ROOT: &str = "/node";
@@ -526,8 +526,7 @@ impl Cluster {
 
     /// Heals the network, restores disk speed and capacity, clears the fault rules and resumes paused nodes.
     pub fn heal(&self) {
-        self.net.unblock_all();
-        self.net.set_network_faults(HEALTHY);
+        self.net.heal();
         for machine in self.machines.values() {
             machine.log_ms.store(1, Ordering::Relaxed);
             machine.work_ms.store(3, Ordering::Relaxed);

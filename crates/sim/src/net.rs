@@ -25,6 +25,7 @@ use firn_replica::types::{Entry, Payload};
 use firn_replica::{LogId, Node, NodeId, formats};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::invariants::InvariantChecker;
@@ -74,6 +75,8 @@ struct State {
     /// Addresses learned outside the membership, as `(observer, node, address)`.
     discovered: BTreeSet<(NodeId, NodeId, String)>,
     network_faults: NetworkFaults,
+    /// The tasks that cut and restore a link again and again.
+    flaps: Vec<AbortHandle>,
     /// For each node, the signal that fails all unanswered calls to it when its connections are reset.
     resets: BTreeMap<NodeId, Arc<Notify>>,
     /// The time that every message takes, before any random delay.
@@ -125,6 +128,7 @@ impl Net {
             moved: BTreeMap::new(),
             discovered: BTreeSet::new(),
             network_faults: HEALTHY,
+            flaps: Vec::new(),
             resets: BTreeMap::new(),
             latency: Duration::ZERO,
             last: BTreeMap::new(),
@@ -193,6 +197,29 @@ impl Net {
     /// Unblocks messages from `from` to `to`.
     pub fn unblock(&self, from: NodeId, to: NodeId) {
         self.0.lock().cut.remove(&(from, to));
+    }
+
+    /// Blocks and unblocks messages from `from` to `to` so many times, in the background.
+    pub fn flap(self: &Arc<Self>, from: NodeId, to: NodeId, times: u64, mut rng: Rng) {
+        let net = Arc::clone(self);
+        let task = tokio::spawn(async move {
+            for _ in 0..times {
+                net.cut(from, to);
+                sleep(Duration::from_millis(rng.between(20, 300))).await;
+                net.unblock(from, to);
+                sleep(Duration::from_millis(rng.between(20, 300))).await;
+            }
+        });
+        self.0.lock().flaps.push(task.abort_handle());
+    }
+
+    /// Ends all faults of the network.
+    pub fn heal(&self) {
+        for flap in self.0.lock().flaps.drain(..) {
+            flap.abort();
+        }
+        self.unblock_all();
+        self.set_network_faults(HEALTHY);
     }
 
     /// Breaks the connections to a node. Their unanswered calls fail, whether or not the node gets them.

@@ -574,16 +574,10 @@ impl Run {
                 }
             }
             Fault::Flap => {
-                let (other, net) = (self.any(), Arc::clone(&self.cluster.net));
-                let (times, mut rng) = (self.rng.between(2, 8), Rng::new(self.rng.next_u64()));
-                tokio::spawn(async move {
-                    for _ in 0..times {
-                        net.cut(any, other);
-                        sleep(Duration::from_millis(rng.between(20, 300))).await;
-                        net.unblock(any, other);
-                        sleep(Duration::from_millis(rng.between(20, 300))).await;
-                    }
-                });
+                let other = self.any();
+                let times = self.rng.between(2, 8);
+                let rng = Rng::new(self.rng.next_u64());
+                self.cluster.net.flap(any, other, times, rng);
             }
             Fault::Loss | Fault::Repeat | Fault::Delay => {
                 let network_faults = self.network_faults();

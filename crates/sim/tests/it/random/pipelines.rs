@@ -70,3 +70,10 @@ fn a_leader_never_reads_two_wrong_clocks() {
 fn clients_disconnect_only_after_a_slow_disk_has_recovered() {
     run_checked(PipelinePlan::new(20_270_105_007, 5));
 }
+
+/// In this seed, a link begins to flap just before the faults end.
+#[test]
+#[ignore = "slow: cargo xtask test"]
+fn clients_disconnect_only_after_links_have_stopped_flapping() {
+    run_checked(PipelinePlan::new(160_185, 5));
+}
