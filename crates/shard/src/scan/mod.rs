@@ -83,6 +83,7 @@ use std::sync::Arc;
 
 use firn_kv::Kv;
 use firn_store::Store;
+use firn_store::backend::cold::ColdReaders;
 
 use crate::commit::Committer;
 use crate::members::Members;
@@ -104,6 +105,7 @@ pub struct Scanner {
     committer: Arc<Committer>,
     pub(crate) pins: Pins,
     permits: Arc<ReadPermits>,
+    cold_readers: ColdReaders,
 }
 
 impl Scanner {
@@ -123,6 +125,7 @@ impl Scanner {
             committer: Arc::clone(committer),
             pins: Pins::default(),
             permits: ReadPermits::new(rpc.store.parts.exec.threads()),
+            cold_readers: ColdReaders::default(),
         })
     }
 }

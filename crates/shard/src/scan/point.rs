@@ -2,7 +2,7 @@
 //!
 //! A read passes the read barrier, and then runs under [the pool's budget](firn_store::pool). The disk reads of several
 //! keys overlap on one thread. A single cold key usually needs no thread, because it is
-//! [tried again](ColdRetries) on its event loop.
+//! [tried again](firn_store::backend::cold::ColdRetries) on its event loop.
 //!
 //! In a shard, a get waits for the intent that locks its key after the barrier, because that transaction may have
 //! committed before the get began. It ignores later intents: they were prepared after the get began, so the get can be
@@ -16,7 +16,7 @@ use firn_kv::view::collections::require_content;
 use firn_kv::view::content::{Content, content_of, get_content};
 use firn_replica::planted::{self, Bug};
 use firn_replica::shard::{Blocker, ShardState};
-use firn_store::backend::cold::{ColdRetries, Depth, read_overlapped};
+use firn_store::backend::cold::{Depth, read_overlapped};
 use firn_store::backend::{Consistency, DbRef, read_error};
 use firn_store::cost;
 use firn_store::error::{Error, Result};
@@ -155,14 +155,17 @@ impl Scanner {
         keys: &[Bytes],
         read: impl Fn(&Self, &[Bytes]) -> Result<Entries> + Send + Sync + 'static,
     ) -> Result<Entries> {
-        let mut cold_retries = ColdRetries::default();
+        let mut cold_retries = None;
         let obstacle = loop {
             let obstacle = match try_inline(|| read(self, keys)) {
                 Ok(entries) => return entries.map_err(|error| self.store.explain_closed(error)),
                 Err(obstacle) => obstacle,
             };
-            let is_small = obstacle == Obstacle::Disk && keys.len() == 1;
-            if !is_small || !cold_retries.wait_for_turn(self.store.clock()).await {
+            if obstacle != Obstacle::Disk || keys.len() != 1 {
+                break obstacle;
+            }
+            let retries = cold_retries.get_or_insert_with(|| self.cold_readers.join());
+            if !retries.wait_for_turn(self.store.clock()).await {
                 break obstacle;
             }
         };

@@ -6,6 +6,7 @@
 //!
 //! Prefetching is advice. It returns no data and no error: the work reads each key again, and reports what fails.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use firn_engine::{Db, Namespace};
@@ -42,6 +43,24 @@ pub fn try_read<T>(read: impl FnOnce() -> T) -> Option<T> {
 #[derive(Debug, Default)]
 pub struct ColdRetries {
     count: u32,
+    /// Its place among the [`ColdReaders`], whose reference count is their number.
+    _reader: Option<Arc<()>>,
+}
+
+/// The reads that wait for the disk at the moment.
+#[derive(Debug, Default)]
+pub struct ColdReaders(Arc<()>);
+
+impl ColdReaders {
+    /// Counts a read until its retries are dropped. The only one gets none: its event loop is probably idle, and a
+    /// yield in vain would add a tenth to its cost.
+    pub fn join(&self) -> ColdRetries {
+        let is_alone = Arc::strong_count(&self.0) == 1;
+        ColdRetries {
+            count: if is_alone { MAX_COLD_RETRIES } else { 0 },
+            _reader: Some(Arc::clone(&self.0)),
+        }
+    }
 }
 
 impl ColdRetries {
@@ -180,5 +199,20 @@ mod tests {
             let (is_retried, ()) = tokio::join!(retries.wait_for_turn(&clock), other_work);
             assert_eq!(is_retried, turn < MAX_COLD_RETRIES);
         }
+    }
+
+    #[tokio::test]
+    async fn a_read_is_retried_only_beside_another() {
+        let clock = ManualClock::new(0);
+        let is_retried = async |retries: &mut ColdRetries| {
+            let other_work = async { clock.advance(MIN_DISK_LATENCY) };
+            tokio::join!(retries.wait_for_turn(&clock), other_work).0
+        };
+        let readers = ColdReaders::default();
+        let mut first = readers.join();
+        assert!(!is_retried(&mut first).await);
+        assert!(is_retried(&mut readers.join()).await);
+        drop(first);
+        assert!(!is_retried(&mut readers.join()).await);
     }
 }
