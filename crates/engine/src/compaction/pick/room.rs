@@ -15,6 +15,7 @@
 //!
 //! A checkpoint keeps its files, so their rewrite frees nothing. On a small disk, files are small and L0 is soon due,
 //! and the first merges would fill that disk with a second copy of the data. There, new data stays above those files.
+//! Those of L0 are still rewritten, because newer files cannot go down before them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -378,7 +378,7 @@ fn garbage_that_a_checkpoint_has_too_is_collected_only_after_it() {
     }
 }
 
-/// A store with scattered keys on two fifths of a small disk, and the number of its keys.
+/// A store with scattered keys on two fifths of a small disk, and the number of its keys. Its L0 is empty.
 fn scattered_store() -> (World, u64) {
     let sizes = Sizes {
         volume_bytes: 64 * MIB,
